@@ -37,10 +37,13 @@ static const struct symptom {
 static bool has_directory(const char *line, const char *directory)
 {
     for (const char *at = line; (at = strstr(at, directory)) != NULL; at++) {
-        /* In a UTF-8 locale, programs use typographic quotation marks. */
+        /* In a UTF-8 locale, programs use typographic quotation marks, so any byte outside ASCII
+         * counts as a delimiter. */
         const bool starts_path =
             at == line || strchr(" '\"`(:=", at[-1]) != NULL || (at[-1] & 0x80) != 0;
-        if (starts_path && strchr("/ '\":", at[strlen(directory)]) != NULL) {
+        /* strchr() also finds the terminator, so the directory may end the line. */
+        const bool ends_name = strchr("/ '\":", at[strlen(directory)]) != NULL;
+        if (starts_path && ends_name) {
             return true;
         }
     }

@@ -9,6 +9,7 @@
 struct thread {
     void *(*run)(void *ctx);
     void *ctx;
+    /* Lets the crash handler run after the thread has overflowed its own stack. */
     char signal_stack[BACKTRACE_STACK_BYTES];
 };
 
@@ -18,7 +19,8 @@ static void *thread_main(void *arg)
     stack_t before = {.ss_flags = SS_DISABLE};
     sigaltstack(&(stack_t){.ss_sp = t->signal_stack, .ss_size = sizeof t->signal_stack}, &before);
     void *result = t->run(t->ctx);
-    sigaltstack(&before, NULL); /* A sanitizer frees the stack that it has installed. */
+    /* A sanitizer installs its own signal stack, and frees the current one when the thread ends. */
+    sigaltstack(&before, NULL);
     free(t);
     return result;
 }
@@ -28,7 +30,8 @@ int thread_start(void *(*run)(void *ctx), void *ctx, pthread_t *out)
     struct thread *t = alloc_bytes(sizeof *t); /* Zeroing would make the stack resident. */
     t->run = run;
     t->ctx = ctx;
-    /* The thread inherits this mask. A fault whose signal is blocked bypasses the handler. */
+    /* The thread inherits this mask. The crash signals stay unblocked, because a fault whose signal
+     * is blocked kills the process without calling the handler. */
     sigset_t blocked, before;
     sigfillset(&blocked);
     for (const int *number = backtrace_signals; *number != 0; number++) {

@@ -4,6 +4,7 @@
 
 #include <pthread.h>
 
+/* THREAD_SANITIZER is defined in builds with ThreadSanitizer, if the compiler has __has_feature. */
 #if defined(__has_feature)
 #if __has_feature(thread_sanitizer)
 #define THREAD_SANITIZER

@@ -14,16 +14,19 @@
 #include "os/alarm.h"
 #include "os/thread.h"
 
+enum { THREAD_NAME_MAX = 15 }; /* the limit of pthread_setname_np() */
+
 struct worker {
     pthread_t thread;
     struct worker_job job;
     struct clock_port clock;
-    int wake_fd;
+    int wake_fd; /* eventfd */
     struct alarm alarm;
-    atomic_bool woken;
+    atomic_bool woken; /* A wakeup is pending, so worker_wake() need not write again. */
     atomic_bool stopping;
 };
 
+/* Waits for at_us or a wakeup. May return earlier. */
 static void sleep_until(struct worker *w, uint64_t at_us)
 {
     if (at_us != UINT64_MAX) {
@@ -59,7 +62,7 @@ static void *thread_main(void *arg)
 enum err worker_start(const struct worker_job *job, const struct clock_port *clock,
                       const char *name, struct worker **out, struct errmsg *errmsg)
 {
-    ASSERT(strlen(name) <= 15);
+    ASSERT(strlen(name) <= THREAD_NAME_MAX);
     struct worker *w = NEW(struct worker);
     w->job = *job;
     w->clock = *clock;
@@ -67,12 +70,12 @@ enum err worker_start(const struct worker_job *job, const struct clock_port *clo
     ASSERT(w->wake_fd >= 0);
     alarm_init(&w->alarm);
 
-    int failed = thread_start(thread_main, w, &w->thread);
-    if (failed != 0) {
+    int errnum = thread_start(thread_main, w, &w->thread);
+    if (errnum != 0) {
         close(w->wake_fd);
         alarm_close(&w->alarm);
         free(w);
-        return err_format(errmsg, ERR_IO, "cannot start thread %s: %s", name, strerror(failed));
+        return err_format(errmsg, ERR_IO, "cannot start thread %s: %s", name, strerror(errnum));
     }
     pthread_setname_np(w->thread, name);
     *out = w;

@@ -14,7 +14,8 @@ enum { READ_BYTES = 65536 };
 
 static _Noreturn void run_child(bounded_fn *fn, const void *argument, unsigned cpu_time_s, int fd)
 {
-    /* With equal limits, the kernel sends SIGKILL. The call fails only if a lower limit applies. */
+    /* When the soft and hard limits are equal, the kernel sends SIGKILL instead of SIGXCPU. The
+     * call fails only if a lower limit already applies. */
     setrlimit(RLIMIT_CPU, &(struct rlimit){.rlim_cur = cpu_time_s, .rlim_max = cpu_time_s});
     struct buffer out = {0};
     fn(argument, &out);
@@ -45,7 +46,7 @@ enum err bounded_call(bounded_fn *fn, const void *argument, unsigned cpu_time_s,
         run_child(fn, argument, cpu_time_s, fds[1]);
     }
     close(fds[1]);
-    read_until_closed(fds[0], out);
+    read_until_closed(fds[0], out); /* Returns at once if fork() has failed. */
     close(fds[0]);
     if (pid < 0) {
         return err_format(errmsg, ERR_IO, "cannot start a process: %s", strerror(fork_error));

@@ -12,7 +12,7 @@
 #include <sys/vfs.h>
 #include <unistd.h>
 
-enum { DEPTH_MAX = 16 };
+enum { DEPTH_MAX = 16 }; /* levels of nested cgroups that are removed */
 
 static int open_directory(int parent_fd, const char *name)
 {
@@ -32,6 +32,7 @@ static bool read_own_path(char out[PATH_MAX])
     if (file == NULL) {
         return false;
     }
+    /* The line for version 2 has the form "0::PATH". */
     char line[PATH_MAX];
     bool is_found = false;
     while (!is_found && fgets(line, sizeof line, file) != NULL) {
@@ -52,7 +53,8 @@ int cgroup_open_unit(void)
         return -1;
     }
     char *last = strrchr(own, '/');
-    if (strcmp(last, "/.control") == 0) { /* systemd runs ExecStopPost= in this child. */
+    /* systemd runs ExecStopPost= in a child of the unit's cgroup. */
+    if (strcmp(last, "/.control") == 0) {
         *last = 0;
     }
     for (size_t i = 0; i < sizeof mounts / sizeof mounts[0]; i++) {
@@ -92,7 +94,7 @@ bool cgroup_join(int fd)
     if (procs_fd < 0) {
         return false;
     }
-    bool is_written = write(procs_fd, "0", 1) == 1;
+    bool is_written = write(procs_fd, "0", 1) == 1; /* PID 0 stands for the writer. */
     close(procs_fd);
     return is_written;
 }
@@ -169,7 +171,7 @@ bool cgroup_is_populated(int fd)
     return !is_empty;
 }
 
-/* A program may have created nested cgroups. */
+/* Removes an empty cgroup, together with any nested cgroups that its program has created. */
 static void remove_tree(int parent_fd, const char *name, int depth)
 {
     if (unlinkat(parent_fd, name, AT_REMOVEDIR) == 0 || depth == DEPTH_MAX) {

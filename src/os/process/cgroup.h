@@ -23,16 +23,19 @@ void cgroup_write_kill(int kill_fd);
 void cgroup_each_other_process(int fd, process_visit_fn *visit, void *ctx);
 /* Returns true unless the cgroup is known to have no processes. Returns false for an fd of -1. */
 bool cgroup_is_populated(int fd);
-/* Kills the processes of a child and tries to remove it. Returns true if none of them remain. */
+/* Tries to remove an empty child and returns true, as it does if there is no such child. If the
+ * child has processes, kills them and returns false, so the caller must try again. */
 bool cgroup_destroy(int parent_fd, const char *name);
 
-/* Returns a read-only descriptor with which any process can observe the removal of the cgroup, or
- * -1. Only an empty cgroup can be removed, and no process can join it afterward. */
+/* Returns a witness, or -1. A witness is a read-only descriptor with which any process can observe
+ * the removal of the cgroup. Only an empty cgroup can be removed, and no process can join it
+ * afterward. */
 int cgroup_open_witness(int fd);
-/* Returns true if a descriptor belongs to the cgroup file system. */
-bool cgroup_is_file(int fd);
+/* Returns false for a witness_fd of -1. */
 bool cgroup_is_removed(int witness_fd);
 /* Returns true if the cgroup has no processes at the moment, or has been removed. */
 bool cgroup_is_empty(int witness_fd);
+/* Returns true if a descriptor belongs to the cgroup file system. */
+bool cgroup_is_file(int fd);
 
 #endif

@@ -93,12 +93,13 @@ struct child {
     void (*on_line)(void *ctx, const char *text);
     void (*on_exit)(void *ctx, int status);
     void *ctx;
-    int output;
+    int output; /* read end of the pipe for stdout and stderr */
     struct event *readable;
     struct process_watch *watch;
-    struct buffer partial;
+    struct buffer partial; /* output after the last complete line */
 };
 
+/* Passes on the complete lines. An incomplete line is discarded if it exceeds LINE_BYTES_MAX. */
 static void dispatch_lines(struct child *c)
 {
     uint8_t *end;
@@ -149,7 +150,8 @@ static void on_child_exit(void *ctx)
     c->on_exit(c->ctx, status);
 }
 
-/* Returns a copy of the environment without MOONKEEPER_* variables. */
+/* Returns the environment without MOONKEEPER_* variables. The caller frees the array, whose strings
+ * are borrowed. */
 static char **clean_environment(void)
 {
     static const char prefix[] = "MOONKEEPER_";
@@ -170,6 +172,7 @@ static char **clean_environment(void)
 static _Noreturn void exec_child(const char *const *argv, char **environment, int output,
                                  pid_t parent)
 {
+    /* The signal is not sent if the parent has exited before this call, hence the check. */
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != parent) {
         _exit(EXIT_FAILURE);
@@ -200,7 +203,7 @@ enum err child_start(struct loop *loop, const struct child_options *options, str
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
     char **environment = clean_environment();
     pid_t self = getpid();
-    fflush(NULL);
+    fflush(NULL); /* The child must not inherit buffered output. */
     pid_t pid = fork();
     if (pid == 0) {
         exec_child(options->argv, environment, ends[1], self);

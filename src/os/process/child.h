@@ -25,6 +25,7 @@ enum err child_start(struct loop *loop, const struct child_options *options, str
                      struct errmsg *errmsg);
 /* Kills the child if it is running and frees it, without callbacks. Accepts NULL. */
 void child_free(struct child *c);
+/* Returns 0 once the child has been reaped. */
 pid_t child_pid(const struct child *c);
 
 /* Returns the first child of a process, or 0. */

@@ -16,7 +16,8 @@
 
 #include "os/loop.h"
 
-/* Lengths of the prefixes of a name, up to and including each field. */
+/* Lengths of the prefixes of a name, up to and including each field. A field consists of 16
+ * hexadecimal digits and a hyphen. */
 enum { MEMBER_BYTES = 17, PROCESS_BYTES = 2 * MEMBER_BYTES, HASH_BYTES = 3 * MEMBER_BYTES };
 
 static void format_name(const struct cleanup_markers *all, const char *label, unsigned number,
@@ -40,7 +41,8 @@ static bool is_failure_name(const char *name)
     return strlen(name) > HASH_BYTES && strcmp(name + HASH_BYTES, failure_suffix) == 0;
 }
 
-/* Returns -1 with errno set on failure. Any user could have created a directory in /dev/shm. */
+/* Opens the directory of the markers, creating it if necessary. Returns -1 with errno set on
+ * failure. The owner is checked, because any user could have created the directory in /dev/shm. */
 static int open_directory(const struct cleanup_markers *all)
 {
     if (mkdir(all->directory, 0700) != 0 && errno != EEXIST) {
@@ -56,8 +58,8 @@ static int open_directory(const struct cleanup_markers *all)
     return fd;
 }
 
-/* Returns a descriptor that holds the lock, or -1. The previous holder may remove the file between
- * open() and flock(). */
+/* Returns a descriptor that holds the lock, or -1. The link count is checked, because the previous
+ * holder may remove the file between open() and flock(). */
 static int open_locked(int directory_fd, const char *name, int flags)
 {
     int fd = openat(directory_fd, name, flags | O_RDWR | O_CLOEXEC, 0600);
@@ -117,6 +119,8 @@ static int open_failed(DIR *listing, const char *name)
     return open_locked(dirfd(listing), name, 0);
 }
 
+/* Returns true if the error may be temporary, and therefore does not show that there is no
+ * marker. */
 static bool is_shortage(int errnum)
 {
     return errnum == EMFILE || errnum == ENFILE || errnum == ENOMEM;
@@ -141,14 +145,15 @@ enum err cleanup_markers_each_failed(const struct cleanup_markers *all, process_
     if (listing == NULL) {
         return is_shortage(errno) ? ERR_IO : ERR_OK;
     }
-    char own[CLEANUP_MARKER_NAME_BYTES];
+    char own[CLEANUP_MARKER_NAME_BYTES]; /* Only its member and process are compared. */
     format_name(all, "", 0, own);
     enum err e = ERR_OK;
     for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
         /* A supervisor of this process may be about to lock its marker, so that lock is not tested. */
         const bool is_in_use =
             strncmp(entry->d_name, own, PROCESS_BYTES) == 0 && !is_failure_name(entry->d_name);
-        if (strncmp(entry->d_name, own, MEMBER_BYTES) != 0 || is_in_use) {
+        const bool is_of_member = strncmp(entry->d_name, own, MEMBER_BYTES) == 0;
+        if (!is_of_member || is_in_use) {
             continue;
         }
         int fd = open_failed(listing, entry->d_name);
@@ -157,7 +162,7 @@ enum err cleanup_markers_each_failed(const struct cleanup_markers *all, process_
             break;
         }
         if (fd < 0) {
-            e = ERR_BUSY;
+            e = ERR_BUSY; /* The supervisor of an earlier node process still has the lock. */
             continue;
         }
         visit_marker(fd, visit, ctx);
@@ -197,6 +202,7 @@ void cleanup_markers_forget(const struct cleanup_markers *all, const char *label
         return;
     }
     char own[CLEANUP_MARKER_NAME_BYTES];
+    /* A label selects its markers of this process. Without one, all markers of the member match. */
     format_name(all, label != NULL ? label : "", 0, own);
     for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
         if (strncmp(entry->d_name, own, label != NULL ? HASH_BYTES : MEMBER_BYTES) != 0) {
@@ -219,11 +225,13 @@ struct cleanup_marker cleanup_marker_create(const struct cleanup_markers *all, c
     if (m.directory_fd < 0) {
         return m;
     }
+    /* Several commands can have the same label, so take the first number that is not locked. */
     for (unsigned i = 0; i < PROCESS_RUNNING_MAX; i++) {
         format_name(all, label, i, m.name);
         m.fd = open_locked(m.directory_fd, m.name, O_CREAT);
         if (m.fd >= 0) {
-            dprintf(m.fd, "%s", label); /* An empty marker is reported too. */
+            /* The result is ignored, because an empty marker is reported too. */
+            dprintf(m.fd, "%s", label);
             break;
         }
     }

@@ -51,7 +51,8 @@ struct cleanup_marker {
 struct cleanup_marker cleanup_marker_create(const struct cleanup_markers *all, const char *label);
 /* Makes the command count as failed although its supervisor is still waiting for it. */
 void cleanup_marker_unlock(const struct cleanup_marker *marker);
-/* Creates the failure marker unless it exists, because the app that would do so may have been killed. */
+/* Creates the failure marker unless it exists. The app normally records the failure, but it may
+ * have been killed. */
 void cleanup_marker_fail(const struct cleanup_marker *marker);
 /* Removes the marker and its failure marker. */
 void cleanup_marker_remove(const struct cleanup_marker *marker);

@@ -35,13 +35,17 @@ void exec_program(const char *const *argv, char **environment)
     char file[PATH_MAX];
     const size_t name_size = strlen(argv[0]) + 1;
     int result = ENOENT;
+    /* Each round tries one element of the path, which is the first `size` bytes of dir. */
     for (const char *dir = find_search_path(environment);; dir++) {
         const size_t size = strcspn(dir, ":");
-        const size_t prefix_size = size > 0 ? size : 1; /* An empty element means ".". */
+        const char *prefix = size > 0 ? dir : "."; /* An empty element means ".". */
+        const size_t prefix_size = size > 0 ? size : 1;
         if (prefix_size + 1 + name_size <= sizeof file) {
-            memcpy(file, size > 0 ? dir : ".", prefix_size);
+            memcpy(file, prefix, prefix_size);
             file[prefix_size] = '/';
             memcpy(file + prefix_size + 1, argv[0], name_size);
+            /* execvpe() would report EACCES for an inaccessible directory, even if the program is
+             * not in it. */
             struct stat info;
             if (stat(file, &info) == 0 && !S_ISDIR(info.st_mode)) {
                 exec_file(file, argv, environment);

@@ -16,7 +16,8 @@ static bool is_trusted(int fd, uid_t owner)
            (info.st_mode & (S_IWGRP | S_IWOTH)) == 0;
 }
 
-/* Ignores a file that another user could have changed, or placed in a directory such as /tmp. */
+/* Opens the helper in base/relative, or returns -1. Ignores a file that a user other than owner
+ * could have changed, or placed in a directory such as /tmp. */
 static int open_in(const char *base, const char *relative, uid_t owner)
 {
     char path[2 * PATH_MAX];

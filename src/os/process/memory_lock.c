@@ -10,8 +10,8 @@
 
 enum { STACK_BYTES = 4096 };
 
-/* This also copies the writable pages that are shared since fork(), so that a later write needs no
- * new memory. */
+/* Returns 0 or an errno value. Locking also copies the writable pages that are shared since fork(),
+ * so that a later write needs no new memory. */
 static int lock_range(uintptr_t address, size_t size_bytes)
 {
     return mlock((const void *)address, size_bytes) == 0 ? 0 : errno;
@@ -29,10 +29,13 @@ static bool has_address(const struct dl_phdr_info *object, uintptr_t address)
     return false;
 }
 
-/* The other libraries of the main binary would exceed the usual RLIMIT_MEMLOCK of 8 MiB. */
+/* Locks a loaded object if it is the executable or the C library. The other libraries of the main
+ * binary would exceed the usual RLIMIT_MEMLOCK of 8 MiB. Returns 0 or an errno value, which ends
+ * dl_iterate_phdr(). */
 static int lock_object_if_needed(struct dl_phdr_info *object, size_t size, void *ctx)
 {
     (void)size, (void)ctx;
+    /* Each object is recognized by an address inside it: a function, or the version string. */
     bool is_executable = has_address(object, (uintptr_t)memory_lock);
     bool is_libc = has_address(object, (uintptr_t)gnu_get_libc_version());
     if (!is_executable && !is_libc) {
@@ -55,6 +58,7 @@ int memory_lock(void)
     mlockall(MCL_CURRENT | MCL_ONFAULT);
     int errnum = lock_range((uintptr_t)__builtin_frame_address(0) - STACK_BYTES, STACK_BYTES);
     if (errnum == 0) {
+        /* errno is thread-local, so it lies outside the segments that are locked next. */
         errnum = lock_range((uintptr_t)&errno, sizeof errno);
     }
     if (errnum == 0) {

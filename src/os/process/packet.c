@@ -5,6 +5,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+/* The buffer for SCM_RIGHTS data, aligned for its header. */
 union control {
     struct cmsghdr aligned;
     char bytes[CMSG_SPACE(PACKET_FDS_MAX * sizeof(int))];
@@ -37,7 +38,9 @@ ssize_t packet_receive(int socket_fd, void *out, size_t capacity, struct packet_
                              .msg_controllen = CMSG_LEN(sizeof out_fds->items)};
     out_fds->count = 0;
     ssize_t got = recvmsg(socket_fd, &message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
-    if (got < 0 && errno == ECONNRESET) { /* The peer's last messages follow this error. */
+    /* A peer that closes the socket with unread input causes this error once. The messages that it
+     * has sent can still be read afterward. */
+    if (got < 0 && errno == ECONNRESET) {
         got = recvmsg(socket_fd, &message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
     }
     if (got < 0) {
@@ -48,7 +51,8 @@ ssize_t packet_receive(int socket_fd, void *out, size_t capacity, struct packet_
         out_fds->count = (header->cmsg_len - CMSG_LEN(0)) / sizeof(int);
         memcpy(out_fds->items, control.bytes + CMSG_LEN(0), out_fds->count * sizeof(int));
     }
-    if (got == 0 || (message.msg_flags & (MSG_TRUNC | MSG_CTRUNC)) != 0) {
+    const bool is_truncated = (message.msg_flags & (MSG_TRUNC | MSG_CTRUNC)) != 0;
+    if (got == 0 || is_truncated) {
         packet_fds_close(out_fds);
         errno = EMSGSIZE;
         return got == 0 ? 0 : -1;

@@ -29,7 +29,8 @@ static void each_pid_entry(const char *path, process_visit_fn *visit, void *ctx)
     closedir(directory);
 }
 
-/* Reads a file to EOF, since procfs does not report sizes. */
+/* Reads a file to EOF, since procfs does not report sizes. Returns the text in out, which is empty
+ * if the file cannot be opened. */
 static const char *read_file(const char *path, struct buffer *out)
 {
     enum { CHUNK_BYTES = 4096 };
@@ -53,6 +54,7 @@ uint64_t process_main_thread_cpu_us(pid_t pid)
     /* The parenthesized name may itself contain ')'. */
     const char *rest = strrchr(read_file(path, &text), ')');
     if (rest != NULL) {
+        /* Reads fields 14 and 15, utime and stime, which are in clock ticks. */
         sscanf(rest + 1, " %*c %*d %*d %*d %*d %*d %*u %*u %*u %*u %*u %" SCNu64 " %" SCNu64, &user,
                &system);
     }
@@ -115,7 +117,8 @@ int process_open_children(pid_t parent)
 {
     int fd = open_thread_children(parent, parent);
     char byte;
-    /* The kernel allocates the file's buffer during the first read. */
+    /* The kernel allocates the file's buffer during the first read. Doing that now lets
+     * process_each_listed_child() work when memory is exhausted. */
     if (fd >= 0 && read(fd, &byte, 1) < 0) {
         close(fd);
         return -1;
@@ -141,8 +144,8 @@ void process_each_listed_child(int fd, process_visit_fn *visit, void *ctx)
 }
 
 struct children {
-    pid_t parent;
-    struct buffer pids;
+    pid_t parent;       /* process whose children are being added */
+    struct buffer pids; /* array of pid_t */
 };
 
 static void add_pid(void *ctx, pid_t pid)
@@ -216,6 +219,7 @@ bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx
 
 /* ---- walks ---------------------------------------------------------------------------------- */
 
+/* Walks breadth first. c.pids serves as the queue, and grows during the loop. */
 static void walk_tree(pid_t root, bool recursive, process_visit_fn *visit, void *ctx)
 {
     enum { PIDS_MAX = 1 << 22 }; /* Linux PID limit; bounds a walk over a changing tree */

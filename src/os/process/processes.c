@@ -36,10 +36,10 @@ struct command {
     uint64_t call; /* 0: no reply expected */
     uint64_t process;
     struct process_spec spec; /* START; owns its strings */
-    struct process_read read;
-    struct buffer data;
-    int signal;
-    uint64_t until_us; /* HOLD */
+    struct process_read read; /* READ */
+    struct buffer data;       /* WRITE */
+    int signal;               /* SIGNAL */
+    uint64_t until_us;        /* HOLD */
     STAILQ_ENTRY(command) link;
 };
 
@@ -159,7 +159,7 @@ static void execute_command(struct processes *all, struct command *c)
         return;
     }
     switch (c->kind) {
-    case COMMAND_START:
+    case COMMAND_START: /* handled above */
         break;
     case COMMAND_READ:
         subprocess_read(child, c->call, c->read);
@@ -231,14 +231,15 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
                    ? PROCESS_USER_ALLOWED
                    : PROCESS_USER_NOT_RUNNING;
     }
-    /* sd_booted(3) performs the same check. */
+    /* sd_booted(3) checks the same path. Runners in a custom directory need no systemd. */
     bool has_systemd = all->options.runner_dir != NULL || access("/run/systemd/system", F_OK) == 0;
     return has_systemd ? PROCESS_USER_NOT_ALLOWED : PROCESS_USER_UNSUPPORTED;
 }
 
 /* ---- leases --------------------------------------------------------------------------------- */
 
-/* The caller holds the lock. */
+/* Passes the earlier of the two deadlines to the supervisor and, for a cleanup command, to the
+ * guardian. The caller holds all->lock. */
 static void set_deadline(struct subprocess *child)
 {
     uint64_t deadline_us = process_deadline_us(child->lease_until_us, child->hold_until_us);
@@ -248,13 +249,13 @@ static void set_deadline(struct subprocess *child)
     }
 }
 
-/* Returns the lease deadline, including extensions since the spawn request. The caller holds the
- * lock. */
+/* Returns the lease deadline, including extensions since the spawn request. The caller holds
+ * all->lock. */
 static uint64_t lease_deadline_us(const struct processes *all, uint64_t token,
                                   uint64_t lease_until_us)
 {
-    bool later = token != 0 && all->token == token && all->lease_until_us > lease_until_us;
-    return later ? all->lease_until_us : lease_until_us;
+    bool is_extended = token != 0 && all->token == token && all->lease_until_us > lease_until_us;
+    return is_extended ? all->lease_until_us : lease_until_us;
 }
 
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec)
@@ -395,12 +396,12 @@ enum err processes_open(const struct processes_options *options, struct processe
     STAILQ_INIT(&all->commands);
     pthread_mutex_init(&all->lock, NULL);
     loop_on_wake(all->loop, on_wake, all);
-    int failed = thread_start(thread_main, all, &all->thread);
-    if (failed != 0) {
+    int errnum = thread_start(thread_main, all, &all->thread);
+    if (errnum != 0) {
         loop_free(all->loop);
         pthread_mutex_destroy(&all->lock);
         free(all);
-        return err_format(errmsg, ERR_IO, "cannot start the process thread: %s", strerror(failed));
+        return err_format(errmsg, ERR_IO, "cannot start the process thread: %s", strerror(errnum));
     }
     pthread_setname_np(all->thread, "processes");
     *out = all;
@@ -435,7 +436,8 @@ enum err processes_lock_dir(struct processes *all, const char *data_dir, struct 
     return ERR_OK;
 }
 
-/* Kills all children in parallel. Cleanup commands and any survivors are left to the guardian. */
+/* Kills all children in parallel, and frees them. For a cleanup command, supervisor_kill() starts
+ * the command instead. Such commands and any survivors are left to the guardian. */
 static void kill_all(struct processes *all)
 {
     enum { TIMEOUT_MS = 2000 };

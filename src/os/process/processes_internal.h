@@ -33,6 +33,8 @@ struct output_stream {
     uint64_t wanted; /* offset of the pending read */
 };
 
+/* A child process of a script. It is freed when it has both exited and been released, when its
+ * start fails, or when the thread stops. */
 struct subprocess {
     struct processes *all;
     uint64_t id;
@@ -47,25 +49,27 @@ struct subprocess {
     int input; /* -1: closed */
     struct event *writable;
     struct buffer unwritten;
-    uint64_t written; /* total bytes written */
-    bool close_wanted;
+    uint64_t written;  /* total bytes written */
+    bool close_wanted; /* close stdin once `unwritten` is empty */
     struct waiting_calls writes;
     struct waiting_calls waits;
-    /* Deadline state, protected by the lock. */
+
+    /* Deadline state, protected by all->lock. */
     uint64_t token; /* leadership fencing token, or 0 */
     uint64_t lease_until_us;
-    uint64_t hold_until_us; /* lock deadline, or 0 */
-    bool exited;
-    bool released;         /* free after exit */
-    uint64_t release_call; /* pending release call, or 0 */
-    int status;
+    uint64_t hold_until_us; /* deadline of the script's lock, or 0 */
+
+    bool exited;                     /* the whole process tree is gone */
+    bool released;                   /* free after exit */
+    uint64_t release_call;           /* pending release call, or 0 */
+    int status;                      /* wait(2) status */
     char leftover[PROCESS_NAME_MAX]; /* see supervisor_event.name */
     /* Slot in the guardian's page; NULL for an ordinary process. */
     struct guardian_cleanup *cleanup;
     _Atomic int32_t *proxy;        /* slot in the guardian's page, or NULL */
     struct event *survivors_timer; /* see wait_for_survivors() */
-    unsigned survivors_polls;
-    pid_t unkillable; /* descendant that has survived SIGKILL, or 0 */
+    unsigned survivors_polls;      /* expirations of that timer */
+    pid_t unkillable;              /* descendant that has survived SIGKILL, or 0 */
     LIST_ENTRY(subprocess) link;
 };
 LIST_HEAD(subprocess_list, subprocess);
@@ -85,7 +89,7 @@ struct processes {
     struct cleanup_markers markers; /* constant once a child has started */
     bool has_reported_unlocked;     /* SUPERVISOR_UNLOCKED_WARNING has been logged */
 
-    pthread_mutex_t lock;
+    pthread_mutex_t lock; /* protects the remaining fields */
     struct commands commands;
     struct subprocess_list subprocesses; /* modified only by the process thread */
     unsigned running_count;              /* children that have not exited */
@@ -115,6 +119,7 @@ bool subprocess_has_exited(struct subprocess *child);
 
 /* ---- processes.c ----------------------------------------------------------------------------- */
 
+/* Completes a port call through options.reply. */
 void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
                      struct slice result_take);
 /* Formats the path of the socket of an account's runner. */
@@ -123,7 +128,8 @@ void processes_runner_path(const struct processes *all, const char *user, char o
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
 /* Registers a process, applying any lease extension made during startup. */
 void processes_add(struct processes *all, struct subprocess *child);
-/* Detaches an exited process from its lease and lock. */
+/* Detaches an exited process from its lease and lock, and stops counting it as running. Other
+ * threads no longer use its supervisor afterward. */
 void processes_unbind(struct processes *all, struct subprocess *child);
 void processes_remove(struct processes *all, struct subprocess *child);
 /* Updates the deadline of the lock that the process runs under. */

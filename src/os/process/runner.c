@@ -29,18 +29,26 @@ enum {
     JOBS_MAX = 2 * PROCESS_RUNNING_MAX, /* includes the cleanup commands of an exited node */
     JOB_NAME_BYTES = 32,
     WATCHDOG_INTERVAL_US = 1000000,
-    ENDING_INTERVAL_US = 5000,
-    REPLACEMENT_DELAY_US = 20000,
-    STUCK_US = 2000000,
+    ENDING_INTERVAL_US = 5000,    /* polling interval of queued and ending jobs */
+    REPLACEMENT_DELAY_US = 20000, /* pause before a killed supervisor is replaced */
+    STUCK_US = 2000000,           /* time after which a remaining process counts as unkillable */
     ACCEPT_RETRY_US = 100000,
 };
 
-/* Positions in the poll array. Two entries for each job follow. */
+/* Positions in the poll array. The entries of the jobs follow the fixed ones. */
 enum { FD_WAKER, FD_LISTENER, FD_SIGTERM, FDS_FIXED };
+enum { FD_CLIENT, FD_SUPERVISOR, FDS_PER_JOB };
+
+enum job_state {
+    JOB_GREETED, /* waiting for the request */
+    JOB_QUEUED,  /* waiting for another copy of its cleanup command; see has_running_copy() */
+    JOB_RUNNING, /* its supervisor has not sent the final event */
+    JOB_ENDING,  /* waiting for its remaining processes to exit; see try_finish_job() */
+};
 
 /* One connection and its program. */
 struct job {
-    enum { JOB_GREETED, JOB_QUEUED, JOB_RUNNING, JOB_ENDING } state;
+    enum job_state state;
     char name[JOB_NAME_BYTES]; /* name of the cgroup and the record */
     int client_fd;             /* -1 if an earlier runner has started the program */
     int cgroup_fd;             /* -1: none */
@@ -48,10 +56,10 @@ struct job {
     struct runner_request request;
     struct packet_fds fds; /* descriptors of the request */
     struct supervisor *supervisor;
-    bool is_canceled; /* no further messages are read */
-    bool has_started;
-    bool is_stuck;
-    uint64_t ended_us;            /* time of the supervisor's final event */
+    bool is_canceled;  /* no further messages are read */
+    bool has_started;  /* STARTED has been sent, which a replaced supervisor must not repeat */
+    bool is_stuck;     /* a process has survived SIGKILL */
+    uint64_t ended_us; /* time of the supervisor's final event */
     struct supervisor_event last; /* sent when JOB_ENDING is over */
 };
 
@@ -60,12 +68,12 @@ struct runner {
     struct supervisors supervisors;
     struct waker waker;
     int sigterm_fd;
-    bool is_stopping;
+    bool is_stopping;       /* SIGTERM has arrived */
     bool has_stuck_job;     /* as shown by RUNNER_STUCK */
     uint64_t accept_due_us; /* end of the pause after a lack of descriptors or memory */
     struct job *jobs[JOBS_MAX];
     size_t jobs_count;
-    uint64_t last_name;
+    uint64_t last_name; /* number in the name of the latest job */
     uint64_t watchdog_due_us;
     uint8_t packet[RUNNER_REQUEST_BYTES_MAX];
 };
@@ -111,7 +119,8 @@ static bool is_client(const struct runner *r, int fd)
            peer.uid == r->options->client;
 }
 
-/* Returns 0 or an errno value. */
+/* Creates the job's cgroup, if the runner uses cgroups, and adds its witness to *out_witness.
+ * Returns 0 or an errno value. */
 static int create_cgroup(const struct runner *r, struct job *j, struct packet_fds *out_witness)
 {
     if (r->options->cgroup_fd < 0) {
@@ -157,7 +166,8 @@ static void accept_job(struct runner *r)
     }
 }
 
-/* Continues to kill and report the processes that an earlier runner has left behind. */
+/* Continues to kill and report the processes that an earlier runner has left behind. Their jobs
+ * have an ended_us of 0, so they count as stuck at once. */
 static void adopt_cgroups(struct runner *r)
 {
     struct dirent **entries = NULL;
@@ -178,6 +188,12 @@ static void adopt_cgroups(struct runner *r)
 }
 
 /* ---- starting -------------------------------------------------------------------------------- */
+
+/* Returns true if the program is a cleanup command. */
+static bool is_deferred(const struct job *j)
+{
+    return j->request.spec.deferral.timeout_us != 0;
+}
 
 static void fail_job(struct job *j, int errnum)
 {
@@ -204,11 +220,13 @@ static bool has_valid_fds(const struct job *j)
         }
     }
     if (j->fds.count == RUNNER_STDIO) {
-        return j->request.spec.deferral.timeout_us == 0;
+        return !is_deferred(j); /* A cleanup command requires the scopes. */
     }
+    /* Only a memory file supports seals. */
     return fcntl(j->fds.items[RUNNER_STDIO], F_GET_SEALS) >= 0;
 }
 
+/* Starts a supervisor for the job, in place of any earlier one. */
 static bool start_supervisor(struct runner *r, struct job *j)
 {
     struct supervisor_spec spec = j->request.spec;
@@ -228,7 +246,8 @@ static bool start_supervisor(struct runner *r, struct job *j)
     return true;
 }
 
-/* The owner must see EOF when the program closes a pipe. The scopes stay open until the job ends. */
+/* Closes the copies of the pipes, because the owner must see EOF when the program closes one. The
+ * descriptor of the scopes, if any, becomes the only item and stays open until the job ends. */
 static void close_stdio(struct job *j)
 {
     for (size_t i = 0; i < RUNNER_STDIO; i++) {
@@ -236,11 +255,6 @@ static void close_stdio(struct job *j)
     }
     j->fds.items[0] = j->fds.items[RUNNER_STDIO];
     j->fds.count -= RUNNER_STDIO;
-}
-
-static bool is_deferred(const struct job *j)
-{
-    return j->request.spec.deferral.timeout_us != 0;
 }
 
 static void start_job(struct runner *r, struct job *j)
@@ -287,7 +301,8 @@ static bool has_running_copy(const struct runner *r, const struct job *j)
     return false;
 }
 
-/* A second copy is pointless after the deadline, and could outlast the lease. */
+/* Starts a queued job once the other copy has ended. After the deadline, the job fails instead,
+ * because a second copy is then pointless and could outlast the lease. */
 static void start_if_unblocked(struct runner *r, struct job *j)
 {
     if (now_us() >= j->request.spec.deadline_us) {
@@ -303,6 +318,7 @@ static void read_request(struct runner *r, struct job *j)
     if (got < 0 && errno == EAGAIN) {
         return;
     }
+    /* EOF or an error leaves the request empty, which the decoder rejects. */
     struct bytes request = bytes_of(r->packet, got > 0 ? (size_t)got : 0);
     if (runner_request_decode(request, &j->request) != ERR_OK || !has_valid_fds(j)) {
         fail_job(j, EPROTO);
@@ -315,6 +331,7 @@ static void read_request(struct runner *r, struct job *j)
 
 /* ---- running --------------------------------------------------------------------------------- */
 
+/* Applies a control message. EOF or an invalid message cancels the job. */
 static void read_control(struct runner *r, struct job *j)
 {
     struct packet_fds fds;
@@ -342,13 +359,14 @@ static void read_control(struct runner *r, struct job *j)
     }
 }
 
+/* Returns true if the job is a cleanup command that may still be attempted. */
 static bool has_time_for_cleanup(const struct job *j)
 {
     const struct supervisor_spec *spec = &j->request.spec;
     return j->record_fd >= 0 && now_us() < spec->deadline_us + spec->deferral.timeout_us;
 }
 
-static void log_stuck(struct job *j)
+static void mark_stuck(struct job *j)
 {
     if (!j->is_stuck) {
         fprintf(stderr, "a process in the cgroup %s cannot be killed\n", j->name);
@@ -362,29 +380,39 @@ static void read_supervisor(struct job *j)
     if (!supervisor_read(j->supervisor, &event)) {
         return;
     }
-    if (event.kind == SUPERVISOR_STUCK) {
-        log_stuck(j);
+    switch (event.kind) {
+    case SUPERVISOR_STARTED:
+        if (!j->has_started) {
+            j->has_started = true;
+            send_event(j, &event);
+        }
+        break;
+    case SUPERVISOR_STUCK:
+        mark_stuck(j);
         send_event(j, &event);
-    } else if (event.kind != SUPERVISOR_STARTED) {
+        break;
+    case SUPERVISOR_FAILED:
+    case SUPERVISOR_EXITED:
         j->last = event;
         j->ended_us = now_us();
         j->state = JOB_ENDING;
-    } else if (!j->has_started) {
-        j->has_started = true;
-        send_event(j, &event);
+        break;
     }
 }
 
-/* The node may be gone, so the runner itself replaces the killed supervisor of a cleanup command.
- * Returns false if there is no replacement now or later. */
+/* Replaces the killed supervisor of a cleanup command, because the node may be gone and unable to
+ * do so. Returns true if the replacement has started or a later call should try again. */
 static bool replace_supervisor(struct runner *r, struct job *j)
 {
     if (!WIFSIGNALED(j->last.status) || !has_time_for_cleanup(j)) {
         return false;
     }
     cgroup_kill(j->cgroup_fd);
-    if (!supervisor_has_survivors(j->supervisor) && !cgroup_is_populated(j->cgroup_fd) &&
-        now_us() >= j->ended_us + REPLACEMENT_DELAY_US && start_supervisor(r, j)) {
+    /* The new attempt must not overlap with the processes of the old one. */
+    if (supervisor_has_survivors(j->supervisor) || cgroup_is_populated(j->cgroup_fd)) {
+        return true;
+    }
+    if (now_us() >= j->ended_us + REPLACEMENT_DELAY_US && start_supervisor(r, j)) {
         j->state = JOB_RUNNING;
     }
     return true;
@@ -399,7 +427,8 @@ static bool destroy_processes(const struct runner *r, const struct job *j)
     return j->supervisor == NULL || !supervisor_has_survivors(j->supervisor);
 }
 
-/* Sends the final event and frees the job, unless any of its processes remain. */
+/* Sends the final event, frees the job and returns true. Returns false if any of its processes
+ * remain or its supervisor is being replaced. */
 static bool try_finish_job(struct runner *r, struct job *j)
 {
     if (replace_supervisor(r, j)) {
@@ -407,7 +436,7 @@ static bool try_finish_job(struct runner *r, struct job *j)
     }
     if (!destroy_processes(r, j)) {
         if (now_us() > j->ended_us + STUCK_US) {
-            log_stuck(j);
+            mark_stuck(j);
         }
         return false;
     }
@@ -428,28 +457,28 @@ static bool try_finish_job(struct runner *r, struct job *j)
 /* ---- the loop -------------------------------------------------------------------------------- */
 
 /* Fills in the two poll entries of a job and returns the time at which it needs attention. */
-static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out[2])
+static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out[FDS_PER_JOB])
 {
     bool is_reading = (j->state == JOB_GREETED || j->state == JOB_RUNNING) && !j->is_canceled;
-    out[0] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
-    out[1] = (struct pollfd){.fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1,
-                             .events = POLLIN};
+    out[FD_CLIENT] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
+    out[FD_SUPERVISOR] = (struct pollfd){
+        .fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1, .events = POLLIN};
     if (j->state == JOB_QUEUED || (j->state == JOB_ENDING && !j->is_stuck)) {
         return now + ENDING_INTERVAL_US;
     }
     return runner_next_check_us(now, j->request.spec.deadline_us);
 }
 
-static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2])
+static void step_job(struct runner *r, struct job *j, const struct pollfd fds[FDS_PER_JOB])
 {
     if (j->state == JOB_QUEUED) {
         start_if_unblocked(r, j);
-    } else if (fds[0].revents != 0 && j->state == JOB_GREETED) {
+    } else if (fds[FD_CLIENT].revents != 0 && j->state == JOB_GREETED) {
         read_request(r, j);
-    } else if (fds[0].revents != 0) {
+    } else if (fds[FD_CLIENT].revents != 0) {
         read_control(r, j);
     }
-    if (fds[1].revents != 0) {
+    if (fds[FD_SUPERVISOR].revents != 0) {
         read_supervisor(j);
     }
     /* A supervisor that was stopped before it had set its timer does not wake by itself. */
@@ -470,8 +499,8 @@ static void notify_if_due(struct runner *r, uint64_t now)
     }
 }
 
-/* systemd restarts the runner together with a node that was killed, whose cleanup commands must
- * not be interrupted. */
+/* Returns true while a cleanup command is due or running. systemd restarts the runner together with
+ * a node that was killed, whose cleanup commands must not be interrupted. */
 static bool is_cleaning_up(const struct runner *r)
 {
     for (size_t i = 0; i < r->jobs_count; i++) {
@@ -482,7 +511,8 @@ static bool is_cleaning_up(const struct runner *r)
     return false;
 }
 
-/* The node that started a stuck program may be gone, so events are not sufficient. */
+/* Updates RUNNER_STUCK. An event is not sufficient, because the node that started a stuck program
+ * may be gone. */
 static void publish_stuck(struct runner *r)
 {
     bool has_stuck_job = false;
@@ -513,7 +543,7 @@ static void run_once(struct runner *r)
 {
     uint64_t now = now_us();
     bool is_paused = now < r->accept_due_us;
-    struct pollfd fds[FDS_FIXED + 2 * JOBS_MAX] = {
+    struct pollfd fds[FDS_FIXED + FDS_PER_JOB * JOBS_MAX] = {
         [FD_WAKER] = {.fd = r->waker.fd, .events = POLLIN},
         [FD_LISTENER] = {.fd = r->is_stopping || is_paused ? -1 : r->options->listener_fd,
                          .events = POLLIN},
@@ -521,24 +551,26 @@ static void run_once(struct runner *r)
     notify_if_due(r, now);
     uint64_t until_us = min_u64(r->watchdog_due_us, is_paused ? r->accept_due_us : UINT64_MAX);
     for (size_t i = 0; i < r->jobs_count; i++) {
-        until_us = min_u64(until_us, prepare_job(r->jobs[i], now, &fds[FDS_FIXED + 2 * i]));
+        until_us =
+            min_u64(until_us, prepare_job(r->jobs[i], now, &fds[FDS_FIXED + FDS_PER_JOB * i]));
     }
     waker_arm(&r->waker, until_us);
-    poll(fds, FDS_FIXED + 2 * r->jobs_count, -1);
+    poll(fds, FDS_FIXED + FDS_PER_JOB * r->jobs_count, -1);
     waker_clear(&r->waker);
     for (size_t i = 0; i < r->jobs_count; i++) {
-        step_job(r, r->jobs[i], &fds[FDS_FIXED + 2 * i]);
+        step_job(r, r->jobs[i], &fds[FDS_FIXED + FDS_PER_JOB * i]);
     }
     finish_jobs(r);
     if (fds[FD_SIGTERM].revents != 0) {
         r->is_stopping = true;
-        r->watchdog_due_us = 0;
+        r->watchdog_due_us = 0; /* Extend the stop timeout in the next round. */
     } else if (fds[FD_LISTENER].revents != 0) {
         accept_job(r);
     }
 }
 
-/* A node must not become eligible for jobs that could never start, as on an old kernel. */
+/* Creates a trial cgroup before it reports readiness, because a node must not become eligible for
+ * jobs that could never start, as on an old kernel. */
 static enum err announce_ready(const struct runner_options *o, struct errmsg *errmsg)
 {
     static const char probe[] = RUNNER_JOB_PREFIX "probe";
@@ -570,6 +602,7 @@ enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
     sigemptyset(&signals);
     sigaddset(&signals, SIGTERM);
     r.sigterm_fd = signalfd(-1, &signals, SFD_CLOEXEC);
+    /* The waker requires these two signals to be blocked as well. */
     sigaddset(&signals, SIGCHLD);
     sigaddset(&signals, SIGCONT);
     sigprocmask(SIG_BLOCK, &signals, NULL);

@@ -43,7 +43,7 @@ int runner_greeting_decode(struct bytes in)
  * expects it there, and would reject an additional field. */
 static const char nice_prefix[] = "MOONKEEPER_NICE=";
 
-/* Writes first, unless it is NULL, and the elements of the list as one array. */
+/* Writes one array that consists of `first`, unless it is NULL, and the elements of the list. */
 static void write_list(struct buffer *out, const char *first, const char *const *list)
 {
     uint32_t count = 0;
@@ -84,8 +84,9 @@ void runner_request_encode(const struct supervisor_spec *spec, struct buffer *ou
     }
 }
 
-/* The unused part of a request's storage. A string or list occupies at least one byte more in the
- * input than its contents, which leaves room for its terminator. */
+/* The unused part of a request's storage, which is zeroed, so a terminator only has to be skipped.
+ * A string or list occupies at least one byte more in the input than its contents, which leaves
+ * room for that terminator. */
 struct storage {
     const char **lists;
     char *texts;
@@ -111,10 +112,11 @@ static const char *const *read_list(struct reader *r, struct storage *storage)
     for (uint32_t left = read_array(r); left > 0 && r->err == ERR_OK; left--) {
         *storage->lists++ = read_string(r, storage);
     }
-    storage->lists++;
+    storage->lists++; /* the terminating NULL */
     return list;
 }
 
+/* Moves the nice value from the environment to spec->nice; see nice_prefix. */
 static void extract_nice(struct supervisor_spec *spec)
 {
     const char *first = spec->environment[0];
@@ -148,7 +150,8 @@ static void read_deferral(struct reader *r, struct supervisor_deferral *out)
         return;
     }
     for (; out->scopes.count < count; out->scopes.count++) {
-        out->scopes.ids[out->scopes.count] = read_u64_max(r, INT64_MAX / 128); /* a file offset */
+        /* scopes.c multiplies an ID by the size of a scope, and the result must fit in an off_t. */
+        out->scopes.ids[out->scopes.count] = read_u64_max(r, INT64_MAX / 128);
     }
 }
 
@@ -159,8 +162,10 @@ static bool is_valid(const struct supervisor_spec *spec)
             return false;
         }
     }
-    return spec->argv[0] != NULL &&
-           (spec->deferral.timeout_us == 0 || spec->deadline_us <= RUNNER_TIME_MAX_US);
+    /* Only an ordinary program may have an unlimited deadline; see RUNNER_TIME_MAX_US. */
+    const bool is_deadline_valid =
+        spec->deferral.timeout_us == 0 || spec->deadline_us <= RUNNER_TIME_MAX_US;
+    return spec->argv[0] != NULL && is_deadline_valid;
 }
 
 enum err runner_request_decode(struct bytes in, struct runner_request *out)
@@ -169,6 +174,8 @@ enum err runner_request_decode(struct bytes in, struct runner_request *out)
     if (in.size > RUNNER_REQUEST_BYTES_MAX) {
         return ERR_TOO_LARGE;
     }
+    /* The input cannot have more elements or characters than bytes. The additional room is for the
+     * terminators, which even the empty lists of a truncated request have. */
     out->lists = alloc_zeroed(in.size + 3, sizeof *out->lists);
     out->texts = alloc_zeroed(in.size + 1, 1);
     struct storage storage = {.lists = out->lists, .texts = out->texts};

@@ -18,7 +18,7 @@
 enum {
     RUNNER_REQUEST_BYTES_MAX = 128 << 10,
     RUNNER_MESSAGE_BYTES_MAX = 64, /* any other message */
-    RUNNER_STDIO = 3,
+    RUNNER_STDIO = 3,              /* number of standard descriptors, which precede the scopes */
 };
 
 /* Upper bound of durations and of a cleanup command's deadline, so that sums cannot overflow. */

@@ -40,7 +40,9 @@ bool runner_record_set_deadline(int fd, uint64_t deadline_us)
 
 int runner_record_create(int directory_fd, const char *name, const struct supervisor_spec *spec)
 {
-    static const char draft[] = "draft"; /* Recovery must not find a partial record. */
+    /* Recovery must not find a partial record, so it is written under a name without the prefix of
+     * a job, and then renamed. */
+    static const char draft[] = "draft";
     unlinkat(directory_fd, draft, 0);
     int fd = openat(directory_fd, draft, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
     if (fd < 0) {
@@ -61,8 +63,11 @@ int runner_record_create(int directory_fd, const char *name, const struct superv
     return is_written ? fd : -1;
 }
 
+/* Returns true if the file is a valid record of a cleanup command. The caller must close *out in
+ * either case. */
 static bool read_record(int directory_fd, const char *name, struct runner_request *out)
 {
+    /* The additional byte lets the decoder notice a file that is too large. */
     enum { HEAD_BYTES = sizeof(uint64_t), CAPACITY = HEAD_BYTES + RUNNER_REQUEST_BYTES_MAX + 1 };
     int fd = openat(directory_fd, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
     if (fd < 0) {
@@ -73,6 +78,7 @@ static bool read_record(int directory_fd, const char *name, struct runner_reques
     bool is_valid =
         got > HEAD_BYTES &&
         runner_request_decode(bytes_of(data + HEAD_BYTES, (size_t)got - HEAD_BYTES), out) == ERR_OK;
+    /* The request has the initial deadline, and the head has the current one. */
     memcpy(&out->spec.deadline_us, data, HEAD_BYTES);
     free(data);
     close(fd);
@@ -88,7 +94,8 @@ struct command {
     struct supervisor *supervisor; /* NULL if it could not be started */
 };
 
-/* The wait is limited, because an unkillable process must not prevent the cleanup. */
+/* Kills the processes of all jobs and removes their cgroups. The wait is limited, because an
+ * unkillable process must not prevent the cleanup. */
 static void destroy_cgroups(int parent_fd)
 {
     struct dirent **entries;
@@ -107,7 +114,8 @@ static void destroy_cgroups(int parent_fd)
     free(entries);
 }
 
-/* The node's scopes are no longer accessible, so the commands are ordered by new ones. */
+/* Reads a record and takes the locks of its command. The node's scopes are no longer accessible, so
+ * the commands are ordered by a new file, *scopes_file_fd. */
 static void load_command(int directory_fd, const char *name, int *scopes_file_fd, struct command *c)
 {
     c->scopes_fd = -1;
@@ -123,7 +131,8 @@ static void load_command(int directory_fd, const char *name, int *scopes_file_fd
 static int create_cgroup(int parent_fd, const char *record)
 {
     char name[NAME_MAX + 2];
-    snprintf(name, sizeof name, "%sr", record); /* The original cgroup may have survivors. */
+    /* The name gets a suffix, because the original cgroup remains if it has survivors. */
+    snprintf(name, sizeof name, "%sr", record);
     return parent_fd >= 0 ? cgroup_create(parent_fd, name) : -1;
 }
 
@@ -141,6 +150,7 @@ static void start_command(struct supervisors *all, const int *stdio, struct comm
     close(c->scopes_fd);
 }
 
+/* Returns true if the command has succeeded. */
 static bool wait_for_command(const struct command *c)
 {
     struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
@@ -172,7 +182,7 @@ static void extend_stop_timeout(const struct runner_options *o, const struct com
 
 bool runner_recover(const struct runner_options *options)
 {
-    extend_stop_timeout(options, NULL, 0);
+    extend_stop_timeout(options, NULL, 0); /* The margin covers the time until the next call. */
     runner_status_set(options->records_fd, RUNNER_READY, false);
     destroy_cgroups(options->cgroup_fd);
     struct dirent **entries;

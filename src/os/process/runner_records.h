@@ -14,6 +14,7 @@
 int runner_list_jobs(int directory_fd, struct dirent ***out);
 /* Returns a descriptor of the new record, or -1 with errno set. */
 int runner_record_create(int directory_fd, const char *name, const struct supervisor_spec *spec);
+/* Overwrites the deadline of a record. Returns false on failure. */
 bool runner_record_set_deadline(int fd, uint64_t deadline_us);
 
 #endif

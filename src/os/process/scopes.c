@@ -6,6 +6,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+/* Each scope has one byte for each position of a cleanup command, followed by this one, which all
+ * other processes share. A command waits until no byte after its own is locked. */
 enum { LAST_POSITION = PROCESS_CLEANUPS_MAX };
 
 static off_t byte_offset(uint64_t scope, uint32_t position)
@@ -40,8 +42,10 @@ int scopes_join(int *file_fd, const struct process_spec *spec)
         return -1;
     }
     for (uint32_t i = 0; i < spec->scopes.count; i++) {
-        uint32_t position =
-            i == 0 && spec->cleanup.timeout_us != 0 ? spec->cleanup.position : LAST_POSITION;
+        /* A cleanup command belongs to its innermost scope. In the outer ones, it counts as an
+         * ordinary process. */
+        const bool is_cleanup_of_scope = i == 0 && spec->cleanup.timeout_us != 0;
+        uint32_t position = is_cleanup_of_scope ? spec->cleanup.position : LAST_POSITION;
         struct flock lock = {
             .l_type = F_RDLCK, .l_start = byte_offset(spec->scopes.ids[i], position), .l_len = 1};
         if (fcntl(fd, F_OFD_SETLK, &lock) != 0) {
@@ -58,6 +62,7 @@ bool scopes_hold(int fd)
     return mmap(NULL, 1, PROT_NONE, MAP_SHARED, fd, 0) != MAP_FAILED && close(fd) == 0;
 }
 
+/* Returns true if another file description has a lock in the range. Returns false on failure. */
 static bool is_locked(int fd, off_t start, off_t length)
 {
     struct flock lock = {.l_type = F_WRLCK, .l_start = start, .l_len = length};
@@ -69,6 +74,7 @@ bool scopes_is_blocked(int fd, uint64_t scope, uint32_t position)
     struct flock lock = {.l_type = F_WRLCK,
                          .l_start = byte_offset(scope, position + 1),
                          .l_len = LAST_POSITION - position};
+    /* Unlike in is_locked(), a failure counts as a lock, because a process may still be running. */
     return fcntl(fd, F_OFD_GETLK, &lock) != 0 || lock.l_type != F_UNLCK;
 }
 

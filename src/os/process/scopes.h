@@ -26,6 +26,7 @@ bool scopes_has_preceding_cleanup(int fd, uint64_t scope, uint32_t position);
 
 /* Returns a new descriptor that holds the lock for a member of a group, or -1 with errno set. */
 int scopes_join_group(int directory_fd, uint64_t group);
+/* Returns true while any member of the group holds its lock. */
 bool scopes_has_group(int directory_fd, uint64_t group);
 
 #endif

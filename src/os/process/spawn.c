@@ -43,6 +43,8 @@ static bool move_above_stdio(int *fd)
     return *fd >= 0;
 }
 
+/* Opens a pipe for the standard descriptor i, or /dev/null if it is not piped. The caller must
+ * close the ends even after a failure. */
 static bool open_pipe(struct ends *ends, int i, bool piped)
 {
     if (!piped) {
@@ -96,6 +98,9 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         return err_format(errmsg, ERR_IO, "cannot run %s: cannot create a pipe: %s", spec->argv[0],
                           strerror(saved_errno));
     }
+    /* Cleanup commands and proxies outlive the node, and the lock of the data directory would
+     * prevent its restart. They hold only the lock of their group, if they have one. */
+    const bool outlives_node = spec->cleanup.timeout_us != 0 || runner != NULL;
     struct supervisor_spec supervised = {
         .argv = spec->argv,
         .environment = spec->env,
@@ -109,8 +114,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .detached = true,
         .signals_main_only = spec->signals_main_only,
         .drops_net_admin = spec->drops_net_admin,
-        /* Cleanup commands and proxies outlive the node, and must not prevent its restart. */
-        .lock_fd = spec->cleanup.timeout_us == 0 && runner == NULL ? lock_fd : group_fd,
+        .lock_fd = outlives_node ? group_fd : lock_fd,
         .runner = runner,
         .scopes_fd = &scopes_fd,
         .deferral = {.timeout_us = spec->cleanup.timeout_us,

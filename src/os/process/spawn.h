@@ -12,8 +12,8 @@ struct spawned {
     int output[PROCESS_STREAMS];
 };
 
-/* Spawns a child without waiting for exec. See supervisor_spec for runner and lock_fd, and scopes_join() for
- * scopes_file_fd. Errors: IO. */
+/* Spawns a child without waiting for exec. lock_fd is the locked data directory, or -1. See
+ * supervisor_spec for runner, and scopes_join() for scopes_file_fd. Errors: IO. */
 enum err spawn(struct supervisors *all, const struct process_spec *spec, const char *runner,
                int lock_fd, const struct cleanup_markers *markers, int *scopes_file_fd,
                struct spawned *out, struct errmsg *errmsg);

@@ -17,8 +17,11 @@
 #include "os/systemd_sandbox.h"
 #include "wire/writer.h"
 
+/* Processes that outlive their supervisor are polled at this interval, and reported as unkillable
+ * after this many polls. */
 enum { SURVIVORS_INTERVAL_US = 20000, SURVIVORS_POLLS_MAX = 100 };
 
+/* Replies with the contents of result, and closes that buffer. */
 static void reply_result(struct subprocess *child, uint64_t call, struct buffer *result)
 {
     processes_reply(child->all, call, ERR_OK, NULL, slice_copy(buffer_bytes(result)));
@@ -317,14 +320,15 @@ static void complete_release(struct subprocess *child)
 static void set_unkillable(struct subprocess *child, pid_t pid)
 {
     child->unkillable = pid;
+    pid_t published = pid;
     const struct subprocess *other;
     LIST_FOREACH (other, &child->all->subprocesses, link) {
-        if (pid == 0) {
-            pid = other->unkillable;
+        if (published == 0) {
+            published = other->unkillable;
         }
     }
     if (child->all->options.page != NULL) {
-        child->all->options.page->unkillable = pid;
+        child->all->options.page->unkillable = published;
     }
 }
 
@@ -340,7 +344,8 @@ static void confirm_exit(struct subprocess *child)
     }
 }
 
-/* Handles the exit of the child and all its descendants. */
+/* Handles the exit of the child and all its descendants. Frees the child if it has been
+ * released. */
 static void handle_exit(struct subprocess *child, int status)
 {
     child->status = status;
@@ -351,8 +356,8 @@ static void handle_exit(struct subprocess *child, int status)
         child->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
     }
     processes_unbind(child->all, child);
-    /* The release may wait for a garbage collection, so the descriptors are closed now. Other threads
-     * use the supervisor until the process is unbound. */
+    /* The release may wait for a garbage collection, so the descriptors are closed now. This must
+     * follow processes_unbind(), until which other threads can use the supervisor. */
     close_supervisor(child);
     if (child->released) {
         complete_release(child);
@@ -371,7 +376,9 @@ static void handle_exit(struct subprocess *child, int status)
 
 static void report_unkillable(struct subprocess *child, const struct supervisor_event *event)
 {
-    /* Without a lease, a process that only waits for storage has no successor to overlap with. */
+    /* A survivor is published in the guardian's page if it runs under a lease, cannot be signaled,
+     * or is unknown. Any other one only waits for storage and has no successor to overlap with, so
+     * it is reported as a blocked call. */
     if (child->is_leased || event->errnum == EPERM || event->pid == 0) {
         set_unkillable(child, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
     } else if (!child->watched.is_running) {
@@ -431,6 +438,7 @@ static void reply_start(struct subprocess *child, pid_t pid)
     child->start_call = 0;
 }
 
+/* Warns once if a supervisor could not lock its memory. */
 static void report_if_unlocked(struct processes *all, const struct supervisor_event *started)
 {
     if (started->errnum != 0 && !all->has_reported_unlocked) {
@@ -457,6 +465,7 @@ static void fail_start(struct subprocess *child, const struct supervisor_event *
             "be older than the node; run systemctl restart moonkeeper-runner@%s",
             child->program, child->user, child->user);
     } else if (event->errnum == ETIME) {
+        /* The deadline has passed, and it was the earlier of those of the lease and the lock. */
         struct clock_port clock = loop_clock();
         if (clock_now_us(&clock) >= child->lease_until_us) {
             e = err_format(&errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
@@ -495,6 +504,7 @@ static void wait_for_survivors(struct subprocess *child, int status)
     event_add(child->survivors_timer, &(struct timeval){.tv_usec = SURVIVORS_INTERVAL_US});
 }
 
+/* Handles SUPERVISOR_EXITED. May free the child. */
 static void handle_exit_event(struct subprocess *child, const struct supervisor_event *event)
 {
     if (event->pid != 0) {
@@ -520,7 +530,9 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
     struct supervisor_event event;
     while (!child->exited && supervisor_read(child->supervisor, &event)) {
         if (event.kind != SUPERVISOR_STUCK) {
-            /* After a release, the first event can result from killing a blocked start. */
+            /* Any other event ends the watched phase. If the child was released during its start,
+             * the event may only result from killing a blocked start, which does not count as an
+             * answer. */
             const bool is_answered = !child->released || child->start_call == 0;
             blocked_calls_end(child->all->options.blocked_calls, &child->watched, is_answered);
         }
@@ -532,7 +544,7 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
         case SUPERVISOR_STUCK:
             report_unkillable(child, &event);
             break;
-        case SUPERVISOR_FAILED:
+        case SUPERVISOR_FAILED: /* There is no process for the caller to release. */
             confirm_exit(child);
             fail_start(child, &event);
             processes_unbind(child->all, child);
@@ -581,6 +593,8 @@ static _Atomic int32_t *find_proxy_slot(const struct processes *all)
     return NULL;
 }
 
+/* Returns true if there is room for another process, including the slot that a cleanup command or a
+ * proxy needs in the guardian's page. */
 static bool has_slot(const struct processes *all, const struct process_spec *spec)
 {
     if (all->running_count >= PROCESS_RUNNING_MAX) {
@@ -600,6 +614,7 @@ static void register_cleanup(struct subprocess *child, const struct process_clea
     memcpy(child->cleanup->secret, cleanup->secret, sizeof cleanup->secret);
     child->cleanup->deadline_us = process_deadline_us(child->lease_until_us, child->hold_until_us);
     child->cleanup->timeout_us = cleanup->timeout_us;
+    /* The state is written last, because it makes the guardian read the other fields. */
     child->cleanup->state = GUARDIAN_CLEANUP_PENDING;
 }
 
@@ -660,7 +675,9 @@ static enum err start(struct processes *all, uint64_t call, uint64_t id,
         proxy = spec->cleanup.timeout_us == 0 ? find_proxy_slot(all) : NULL;
     }
     if (proxy != NULL) {
-        *proxy = -1; /* The node may crash between starting the proxy and recording its PID. */
+        /* The node may crash between starting the proxy and recording its PID, so the slot is first
+         * marked as in use by an unknown process. */
+        *proxy = -1;
     }
     struct spawned spawned = {.supervisor = NULL};
     enum err e = spawn(&all->supervisors, spec, spec->user != NULL ? runner : NULL, all->lock_fd,

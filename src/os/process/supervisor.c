@@ -29,22 +29,24 @@ enum {
 };
 
 struct supervisor {
-    _Atomic pid_t pid; /* 0: reaped */
-    int fd;
-    struct supervisor_shared *shared;
+    _Atomic pid_t pid;                /* 0: reaped */
+    int fd;                           /* socket for events and signals */
+    struct supervisor_shared *shared; /* MAP_FAILED: none */
     struct supervisors *all;
-    bool ended;
+    bool ended;     /* `last` is the final event */
     int timeout_ms; /* limit for each wait for killed processes */
     /* The runner's program is unaccounted for until a final event arrives or its cgroup is removed. */
     bool is_unconfirmed;
     int witness_fd;   /* see cgroup_open_witness(); -1: none */
-    bool has_cleanup; /* stays running until supervisor_free() */
-    struct supervisor_event last;
+    bool has_cleanup; /* has cleanup_argv, so the monitor stays until supervisor_free() */
+    struct supervisor_event last; /* latest event */
     LIST_ENTRY(supervisor) link;
 };
 
 /* ---- shared parameters ----------------------------------------------------------------------- */
 
+/* Returns true if a "NAME=value" variable has the name of `other`, which is a name or a
+ * variable. */
 static bool has_name(const char *variable, const char *other)
 {
     size_t size = strcspn(other, "=");
@@ -97,7 +99,8 @@ static void add_environment(struct buffer *strings, const struct supervisor_spec
     }
 }
 
-/* Writes the parameters to shared memory. Returns the memfd, or -1. */
+/* Writes the parameters to shared memory, which is mapped at *out. Returns the memfd, or -1. mask
+ * is the signal mask for a program that is not detached. */
 static int create_shared(const struct supervisor_spec *spec, const sigset_t *mask,
                          struct supervisor_shared **out)
 {
@@ -180,6 +183,7 @@ static void exec_supervisor(struct spawn_args *args)
     for (int i = 0; args->spec->stdio != NULL && i < STDIO; i++) {
         dup2(args->spec->stdio[i], i);
     }
+    /* Clear close-on-exec for the descriptors that the arguments name. */
     for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
         fcntl(args->fds[i], F_SETFD, 0);
     }
@@ -187,6 +191,7 @@ static void exec_supervisor(struct spawn_args *args)
     if (args->helper_fd >= 0) {
         fexecve(args->helper_fd, args->argv, environ);
     }
+    /* This binary is the fallback if the helper is missing or cannot be executed. */
     execve("/proc/self/exe", args->argv, environ);
     args->shared->supervisor_failed = errno;
     _exit(EXIT_FAILURE);
@@ -203,7 +208,8 @@ static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *args)
     return pid;
 }
 
-/* Moves a descriptor above the standard descriptors. */
+/* Moves a descriptor above the standard descriptors, which exec_supervisor() may overwrite. Returns
+ * its new number, or -1. */
 static int move_above_stdio(int fd)
 {
     if (fd < 0 || fd > STDERR_FILENO) {
@@ -214,8 +220,9 @@ static int move_above_stdio(int fd)
     return moved;
 }
 
-/* A lease is renewed just before a command is registered, so later renewals do not leave the command
- * more time than it has now. */
+/* Returns the value for supervisor_cleanup_limit_us(). It can be computed in advance: a lease is
+ * renewed just before a command is registered, so later renewals do not leave the command more time
+ * than it has now. */
 static uint64_t cleanup_limit_us(const struct supervisor_spec *spec)
 {
     if (spec->deferral.timeout_us == 0) {
@@ -226,6 +233,7 @@ static uint64_t cleanup_limit_us(const struct supervisor_spec *spec)
     return process_cleanup_end_us(now_us, spec->deadline_us, spec->deferral.timeout_us) - now_us;
 }
 
+/* Returns the process ID of the supervisor, or -1 with errno set. */
 static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
                               struct supervisor_shared *shared)
 {
@@ -260,6 +268,8 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
     return pid;
 }
 
+/* Creates the socket, the shared memory and the process. Returns false with errno set, and leaves
+ * the release of s->fd and s->shared to supervisor_free(). */
 static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *spec,
                             const sigset_t *mask)
 {
@@ -283,7 +293,8 @@ static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *
 enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
                           struct supervisor **out, struct errmsg *errmsg)
 {
-    /* A supervisor relies on this call, and cannot report its failure. The range is empty. */
+    /* Check that close_range() works, because a supervisor relies on it and cannot report its
+     * failure. The range contains no descriptor. */
     if (close_range(~0u, ~0u, CLOSE_RANGE_CLOEXEC) != 0) {
         *out = NULL;
         return err_format(errmsg, ERR_IO,
@@ -300,6 +311,8 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
                              .has_cleanup = spec->cleanup_argv != NULL};
     LIST_INSERT_HEAD(all, s, link);
     prctl(PR_SET_CHILD_SUBREAPER, 1);
+    /* Until it calls exec, the child shares the memory of this process, so it must not run a signal
+     * handler. The supervisor also relies on inheriting this mask. */
     sigset_t every, before;
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
@@ -335,6 +348,7 @@ struct orphans {
     bool rejected; /* kill() failed with EPERM */
 };
 
+/* Kills a child of this process with its descendants, unless it belongs to a known supervisor. */
 static void kill_orphan(void *ctx, pid_t pid)
 {
     struct orphans *orphans = ctx;
@@ -376,6 +390,8 @@ static void wait_for_orphans(const struct supervisor *s, struct supervisor_event
     process_name(orphans.found, event->name);
 }
 
+/* Reads the start of a file and returns its size, or 0 on failure. The last byte of out is left
+ * unchanged, so a zeroed buffer stays terminated. */
 static size_t read_prefix(const char *path, char *out, size_t capacity)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -398,6 +414,7 @@ uint64_t supervisor_cleanup_limit_us(pid_t pid)
     char path[64], arguments[256] = "";
     snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
     size_t size = read_prefix(path, arguments, sizeof arguments), at = 0;
+    /* Skip the arguments that precede the limit. Each ends with a NUL. */
     for (int i = 0; i < SUPERVISOR_CLEANUP_LIMIT && at < size; i++) {
         at += strlen(arguments + at) + 1;
     }
@@ -405,7 +422,8 @@ uint64_t supervisor_cleanup_limit_us(pid_t pid)
     return has_limit ? strtoull(arguments + at, NULL, 10) : 0;
 }
 
-/* Identifies a supervisor by its command line, which matches ours until it calls exec. */
+/* Identifies a supervisor by its command line. Until it calls exec, it has the command line of the
+ * node, which is also that of the calling guardian. */
 static bool is_supervisor(pid_t pid)
 {
     char path[64], theirs[256] = "", ours[256] = "";
@@ -459,7 +477,7 @@ static bool reap_after_kill(const struct supervisor *s)
     return true;
 }
 
-/* Reaps the monitor unless it is waiting to run cleanup_argv. */
+/* Marks the supervisor as ended, and reaps the monitor unless it is waiting to run cleanup_argv. */
 static void reap(struct supervisor *s, bool was_killed)
 {
     wake(s);
@@ -479,7 +497,9 @@ static ssize_t receive_event(struct supervisor *s)
 {
     struct packet_fds fds;
     ssize_t got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
-    if (got == 1 || (got < 0 && errno == EMSGSIZE)) { /* A proxy is about to start its program. */
+    /* Before its program starts, a proxy sends one byte with the witness of the cgroup. EMSGSIZE
+     * means that this process had no descriptor left for the witness. */
+    if (got == 1 || (got < 0 && errno == EMSGSIZE)) {
         s->is_unconfirmed = true;
         s->witness_fd = fds.count > 0 ? fds.items[0] : -1;
         got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
@@ -495,6 +515,7 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
             return false;
         }
         if (got != (ssize_t)sizeof s->last) {
+            /* The socket has closed without a final event, so the supervisor was killed. */
             reap(s, true);
             s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
             wait_for_orphans(s, &s->last);
@@ -512,6 +533,7 @@ bool supervisor_has_survivors(struct supervisor *s)
     if (s->is_unconfirmed && cgroup_is_removed(s->witness_fd)) {
         s->is_unconfirmed = false;
     }
+    /* A pid in the final event means that wait_for_orphans() has given up. */
     return s->is_unconfirmed || (s->last.pid != 0 && supervisor_kill_orphans(s->all));
 }
 
@@ -535,7 +557,8 @@ void supervisor_kill(struct supervisor *s)
     shutdown(s->fd, SHUT_WR);
     if (s->pid > 0) {
         s->shared->is_canceled = true;
-        /* At that stage, the supervisor has neither a monitor nor any other child. */
+        /* A supervisor that is still opening its input file may be blocked. It can safely be
+         * killed, because it has neither a monitor nor any other child yet. */
         if (atomic_exchange(&s->shared->is_opening_input, false)) {
             kill(s->pid, SIGKILL);
         }
@@ -559,10 +582,11 @@ void supervisor_free(struct supervisor *s)
         close(s->witness_fd);
     }
     if (s->shared != MAP_FAILED) {
-        pid_t last = s->pid > 0 ? s->pid : s->shared->standby_pid;
-        if (s->has_cleanup && s->ended && last > 0) {
-            kill(last, SIGCONT);
-            waitpid(last, NULL, 0);
+        /* The process that stands by for cleanup_argv exits when it sees cleanup_done. */
+        pid_t standby = s->pid > 0 ? s->pid : s->shared->standby_pid;
+        if (s->has_cleanup && s->ended && standby > 0) {
+            kill(standby, SIGCONT);
+            waitpid(standby, NULL, 0);
         }
         munmap(s->shared, s->shared->size_bytes);
     }

@@ -83,7 +83,7 @@ struct supervisor_spec {
     struct supervisor_deferral deferral;
     /* Socket of the runner (runner.h) that starts the program, or NULL. If it is set, the owner's
      * child is a proxy, and the program inherits the runner's environment and directory. Requires
-     * detached and stdio, and excludes restart, lock_fd and cleanup_argv. */
+     * detached and stdio, and excludes restart and cleanup_argv. Only the proxy holds lock_fd. */
     const char *runner;
 };
 
@@ -126,14 +126,16 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out);
 
 /* Extends or shortens the deadline. Thread-safe. */
 void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us);
-/* Signals the program (see detached). SIGKILL goes to the whole tree. Async-signal-safe. */
+/* Signals the program (see detached). SIGKILL goes to the whole tree, and 0 only makes the
+ * supervisor check its deadline. Async-signal-safe. */
 void supervisor_signal(struct supervisor *s, int number);
 /* Kills the orphans of killed supervisors. Returns false if there are none. */
 bool supervisor_kill_orphans(const struct supervisors *all);
 /* Returns true, after the final event, while processes that outlived a killed supervisor or proxy
  * may be running. Each call tries to kill them again. */
 bool supervisor_has_survivors(struct supervisor *s);
-/* Kills the whole tree immediately. The exit event is still delivered. */
+/* Kills the whole tree immediately, or makes a cleanup command due. The exit event is still
+ * delivered. */
 void supervisor_kill(struct supervisor *s);
 /* Kills any remaining processes without waiting and frees s. Accepts NULL. */
 void supervisor_free(struct supervisor *s);

@@ -22,6 +22,8 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
+/* Runs a program under a new supervisor, and returns ERR_OK if it exits with status 0. If a process
+ * cannot be killed, unlocks the marker and tells the owner, but keeps waiting. */
 static enum err run_to_completion(const struct supervisor_spec *spec,
                                   const struct cleanup_marker *marker, int owner_fd,
                                   struct errmsg *errmsg)
@@ -61,6 +63,7 @@ static void report_failure(const char *cause, int output_fd)
     char tail[OUTPUT_TAIL_BYTES + 1] = "";
     off_t from = lseek(output_fd, 0, SEEK_END) - OUTPUT_TAIL_BYTES;
     ssize_t size = pread(output_fd, tail, OUTPUT_TAIL_BYTES, from > 0 ? from : 0);
+    /* Unprintable bytes become spaces, except that a final one, usually a newline, is dropped. */
     for (ssize_t i = 0; i < size; i++) {
         if (tail[i] < ' ' || tail[i] > '~') {
             tail[i] = i == size - 1 ? '\0' : ' ';
@@ -69,7 +72,8 @@ static void report_failure(const char *cause, int output_fd)
     dprintf(STDOUT_FILENO, "%s%s%s\n", cause, size > 0 ? ": " : "", tail);
 }
 
-/* The output goes to a file, because a pipe to an exited node would raise SIGPIPE. */
+/* Runs the command once, and returns true if it succeeds. The output goes to a file, because a pipe
+ * to an exited node would raise SIGPIPE. */
 static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
                     const struct cleanup_marker *marker, int owner_fd)
 {
@@ -95,18 +99,20 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
     return e == ERR_OK;
 }
 
-/* The wait for other processes is limited, because an unkillable process must not prevent the cleanup. It can extend past
- * end_us if all supervisors were suspended and have just resumed. */
-static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_us)
+/* Waits for the processes that must exit before the command starts; see struct process_cleanup. */
+static void wait_for_scope(const struct supervisor_spec *command)
 {
     const struct supervisor_deferral *d = &command->deferral;
     while (d->outlasts_lease &&
            scopes_has_preceding_cleanup(*command->scopes_fd, d->scopes.ids[0], d->position)) {
         poll(NULL, 0, 1);
     }
-    uint64_t earliest_us = now_us() + d->timeout_us;
+    /* This wait is limited, because an unkillable process must not prevent the cleanup. It may take
+     * one timeout even after the deadline, because all supervisors may have been suspended and have
+     * just resumed. */
+    const uint64_t until_us = max_u64(command->deadline_us, now_us() + d->timeout_us);
     while (scopes_is_blocked(*command->scopes_fd, d->scopes.ids[0], d->position) &&
-           (now_us() < end_us || now_us() < earliest_us)) {
+           now_us() < until_us) {
         poll(NULL, 0, 1);
     }
 }
@@ -116,7 +122,9 @@ bool supervisor_run_deferred(const struct supervisor_spec *command,
 {
     uint64_t timeout_us = command->deferral.timeout_us;
     fcntl(STDOUT_FILENO, F_SETFL, O_NONBLOCK); /* A stopped node does not read its pipe. */
-    wait_for_scope(command, command->deadline_us);
+    wait_for_scope(command);
+    /* deadline_us limits one attempt, and end_us limits the retries. The first attempt has a full
+     * timeout in any case. */
     uint64_t deadline_us = now_us() + timeout_us;
     uint64_t end_us =
         command->deferral.outlasts_lease ? deadline_us : command->deadline_us + timeout_us;

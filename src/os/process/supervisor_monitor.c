@@ -27,8 +27,9 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-/* Only the process itself can have created a group with its ID. The ID was in use a moment ago, and
- * the kernel allocates IDs cyclically. */
+/* Kills a process and the group that it may lead. Only the process itself can have created a group
+ * with its ID. Reuse of the ID is unlikely, because it was in use a moment ago and the kernel
+ * allocates IDs cyclically. */
 static void kill_with_group(void *ctx, pid_t pid)
 {
     (void)ctx;
@@ -36,7 +37,8 @@ static void kill_with_group(void *ctx, pid_t pid)
     kill(pid, SIGKILL);
 }
 
-/* Returns the time of the next call. */
+/* Kills the children of the supervisor if the deadline has passed, or if the owner has canceled a
+ * start that is still in progress. Returns the time of the next call. */
 static uint64_t enforce_deadline(struct monitor *m)
 {
     uint64_t now = now_us();
@@ -49,7 +51,9 @@ static uint64_t enforce_deadline(struct monitor *m)
     if (now < deadline_us) {
         return deadline_us;
     }
-    if (!m->shared->has_processes) { /* The program may be just past its check of the deadline. */
+    /* There is nothing to kill yet. Keep checking, because the child may have passed its own check
+     * of the deadline just before it expired. */
+    if (!m->shared->has_processes) {
         return now + SUPERVISOR_KILL_INTERVAL_US;
     }
     if (m->killed_us == 0) {
@@ -74,9 +78,11 @@ static int renumber(int fd, int number)
     return dup2(fd, number);
 }
 
+/* Acquires everything that enforce_deadline() needs, and then lets the program start. */
 static void prepare(struct monitor *m, const struct monitor_spec *spec)
 {
     setsid();
+    /* The two descriptors to keep get the lowest numbers, so that one call closes all others. */
     renumber(spec->lock_fd, STDIN_FILENO);
     int cgroup_fd = renumber(spec->cgroup_fd, STDOUT_FILENO);
     close_range(STDERR_FILENO, ~0u, 0);

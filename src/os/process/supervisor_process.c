@@ -58,7 +58,7 @@ struct supervisor_state {
     uint64_t stop_by_us; /* SIGKILL time for leftover processes; UINT64_MAX if unset */
     uint64_t killed_us;  /* 0: not yet */
     bool stuck_reported;
-    struct supervisor_event last;
+    struct supervisor_event last; /* the final event, which is filled in along the way */
 };
 
 static uint64_t now_us(void)
@@ -128,7 +128,8 @@ static void choose_oom_score(struct supervisor_state *s)
     close(fd);
 }
 
-/* Async-signal-safe. After vfork(), the kernel does not apply the score to the parent. */
+/* Sets the OOM score of the calling process. Async-signal-safe. After vfork(), the kernel does not
+ * apply the score to the parent, although the two share their memory. */
 static void set_oom_score(const char *score)
 {
     int fd = open(oom_score_path, O_WRONLY | O_CLOEXEC);
@@ -142,6 +143,7 @@ static void set_oom_score(const char *score)
 /* Runs after vfork(), so it must use only async-signal-safe calls. */
 static void exec_child(const struct supervisor_state *s, pid_t supervisor)
 {
+    /* The signal is not sent if the supervisor has exited before this call, hence the check. */
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != supervisor) {
         _exit(EXIT_FAILURE);
@@ -149,6 +151,7 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     if (s->shared->detached) {
         setpgid(0, 0);
     }
+    /* At a restart, the standard descriptors are those that detach_from_owner() has saved. */
     for (int i = 0; s->has_left_owner && i < STDIO; i++) {
         if (dup2(STDIO + i, i) < 0) {
             close(i);
@@ -166,6 +169,8 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     if (now_us() >= supervisor_shared_deadline_us(s->shared)) {
         fail_child(s, ETIME);
     }
+    /* From here on, the monitor kills this process at the deadline, even if chdir() or exec
+     * blocks. */
     s->shared->has_processes = true;
     if (s->cwd != NULL && chdir(s->cwd) != 0) {
         int saved_errno = errno;
@@ -180,6 +185,7 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     fail_child(s, errno);
 }
 
+/* Isolates vfork() in its own frame, because it can clobber the caller's registers. */
 static __attribute__((noinline)) pid_t vfork_child(const struct supervisor_state *s)
 {
     pid_t supervisor = getpid();
@@ -221,6 +227,8 @@ static void wait_for_monitor(const struct supervisor_state *s)
     }
 }
 
+/* Starts the program for the first time, and sends STARTED or FAILED. Returns true if it
+ * started. */
 static bool start_program(struct supervisor_state *s)
 {
     if (!s->shared->keeps_oom_score) {
@@ -265,6 +273,7 @@ static bool reap(struct supervisor_state *s)
     return pid == 0;
 }
 
+/* State of one pass of signal_all(). */
 struct sweep {
     int signal;
     struct supervisor_event stuck;
@@ -300,12 +309,14 @@ static void report_stuck(struct supervisor_state *s, struct supervisor_event *st
     s->stuck_reported = true;
 }
 
+/* Sends SIGKILL to the whole tree. The caller repeats this until no child remains. */
 static void kill_all(struct supervisor_state *s, uint64_t now)
 {
     if (s->killed_us == 0) {
         s->killed_us = now;
     }
-    /* Unlike the later steps, this needs no memory. The ID is reserved until reap() clears it. */
+    /* Unlike the later steps, this needs no memory. The ID cannot have been reused, because reap()
+     * clears s->program when it reaps the process. */
     if (s->program > 0) {
         kill(s->shared->detached ? -s->program : s->program, SIGKILL);
     }
@@ -328,6 +339,7 @@ static void wait_until(struct supervisor_state *s, uint64_t until_us)
     waker_clear(&s->waker);
 }
 
+/* Handles a signal number from the owner. The number 0 only announces a new deadline. */
 static void forward_signal(struct supervisor_state *s, int number)
 {
     if (number == SIGKILL) {
@@ -408,26 +420,29 @@ static uint64_t handle_leftovers(struct supervisor_state *s, uint64_t now)
     return s->program == 0 ? s->exited_us + RESTART_DELAY_US : UINT64_MAX;
 }
 
+/* Enforces the deadline and the requests of the owner until no descendant remains. */
 static void supervise(struct supervisor_state *s)
 {
     while (reap(s)) {
         read_owner_signals(s);
-        if (getppid() != s->monitor) {
+        if (getppid() != s->monitor) { /* The monitor has been killed. */
             s->canceled = true;
         }
         uint64_t now = now_us(), deadline_us = supervisor_shared_deadline_us(s->shared);
+        /* The deadline is not the cause of the exit if the program has already ended for good. */
         if (now >= deadline_us && (s->program != 0 || should_restart(s))) {
             s->last.expired = true;
         }
-        uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
+        const uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
+        uint64_t wake_us = end_us;
         if (s->canceled || now >= end_us || s->killed_us != 0) {
             kill_all(s, now);
-            end_us = now + (s->stuck_reported ? SUPERVISOR_STUCK_INTERVAL_US
-                                              : SUPERVISOR_KILL_INTERVAL_US);
+            wake_us = now + (s->stuck_reported ? SUPERVISOR_STUCK_INTERVAL_US
+                                               : SUPERVISOR_KILL_INTERVAL_US);
         } else if (s->program == 0) {
-            end_us = min_u64(end_us, handle_leftovers(s, now));
+            wake_us = min_u64(end_us, handle_leftovers(s, now));
         }
-        wait_until(s, end_us);
+        wait_until(s, wake_us);
     }
     /* The monitor may have killed the descendants of a program that was about to be restarted. */
     if (s->shared->is_expired && should_restart(s)) {
@@ -438,6 +453,7 @@ static void supervise(struct supervisor_state *s)
 
 /* ---- the process ---------------------------------------------------------------------------- */
 
+/* Returns a NULL-terminated list of the next count strings at *at, and advances *at past them. */
 static char **unpack_strings(char **at, size_t count)
 {
     char **list = alloc_zeroed(count + 1, sizeof *list);
@@ -474,9 +490,18 @@ static bool map_shared(struct supervisor_state *s, int fd)
 /* Closes inherited descriptors, keeping the program's stdio only for restarts, and leaves the
  * owner's process group to avoid receiving the group's signals. Also leaves the session. Otherwise,
  * the program's exit could orphan the owner's group (for example, under cron), and the kernel would
- * send SIGHUP to that group if the owner were stopped. */
+ * send SIGHUP to that group if the owner were stopped.
+ *
+ * Afterward, the only open descriptors are:
+ *
+ *   0        the owner's socket
+ *   1        the lock, if any
+ *   2        the waker
+ *   3 to 5   the program's stdio, if it can be restarted
+ *   6        the cgroup, if any */
 static void detach_from_owner(struct supervisor_state *s, int lock_fd)
 {
+    /* First copy these descriptors above the numbers that are overwritten before they are used. */
     int stdio[STDIO];
     for (int i = 0; i < STDIO; i++) {
         stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
@@ -516,6 +541,7 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
     if (s->shared->cleanup_done) {
         return;
     }
+    /* All descriptors are closed, so these become stdin, stdout and stderr. */
     for (int i = 0; i < STDIO; i++) {
         open("/dev/null", O_RDWR);
     }
@@ -534,7 +560,9 @@ static void report_exit(const struct supervisor_state *s)
         send_event(s, &s->last);
         kill(s->monitor, SIGCONT); /* A stopped monitor would delay cleanup commands. */
         if (s->cleanup_argv[0] != NULL) {
-            poll(&(struct pollfd){.fd = s->owner_fd}, 1, -1); /* All signals are blocked. */
+            /* Without events, poll() waits for the hangup. All signals are blocked, so nothing
+             * interrupts it. */
+            poll(&(struct pollfd){.fd = s->owner_fd}, 1, -1);
         }
     }
     wait_for_owner_cleanup(s);
@@ -632,9 +660,10 @@ static bool redirect_input(const struct supervisor_state *s)
     const int fd = open(s->input_path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_NOCTTY);
     if (fd < 0 || fstat(fd, &info) != 0 || fcntl(fd, F_SETFL, 0) != 0 ||
         dup2(fd, STDIN_FILENO) < 0) {
-        failure.errnum = errno == ELOOP ? 0 : errno;
+        failure.errnum = errno == ELOOP ? 0 : errno; /* A symbolic link has the wrong type. */
     } else if (S_ISREG(info.st_mode)) {
         close(fd);
+        /* supervisor_kill() clears the same flag. If it came first, it sends SIGKILL. */
         return atomic_exchange(&s->shared->is_opening_input, false);
     }
     send_event(s, &failure);
@@ -646,6 +675,8 @@ static int parse_fd(const char *number)
     return (int)strtol(number, NULL, 10);
 }
 
+/* Takes the role that the parameters select, and returns the exit status. All signals are
+ * blocked. */
 static int run(char **argv)
 {
     int lock_fd = parse_fd(argv[SUPERVISOR_LOCK]);
@@ -660,6 +691,7 @@ static int run(char **argv)
     fcntl(s.owner_fd, F_SETFD, FD_CLOEXEC);
     fcntl(lock_fd, F_SETFD, FD_CLOEXEC);
     fcntl(s.cgroup_fd, F_SETFD, FD_CLOEXEC);
+    /* A different parent means that the owner has exited before the parent-death signal was set. */
     if (!map_shared(&s, parse_fd(argv[SUPERVISOR_SHARED])) || getppid() != s.shared->owner ||
         prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
         return EXIT_FAILURE;

@@ -19,19 +19,19 @@
 
 enum {
     GREETING_TIMEOUT_US = 10000000, /* includes starting the runner */
-    WITNESS_INTERVAL_US = 5000,
+    WITNESS_INTERVAL_US = 5000,     /* polling of the cgroup once the connection has ended */
 };
 
 struct proxy {
     const struct supervisor_spec *spec;
-    const _Atomic uint64_t *deadline_us;
+    const _Atomic uint64_t *deadline_us; /* shared with the owner, which changes it */
     int owner_fd;
     int runner_fd;  /* -1 after the connection is lost */
     int witness_fd; /* -1 if the runner has no cgroups */
     struct waker waker;
     struct cleanup_marker marker;
-    uint64_t sent_deadline_us;
-    uint64_t canceled_us; /* time at which the program had to end; 0: not yet */
+    uint64_t sent_deadline_us; /* latest deadline that the runner was sent */
+    uint64_t canceled_us;      /* time at which the program had to end; 0: not yet */
     bool has_started;
     bool has_final_event; /* the runner has sent it */
     bool is_owner_done;   /* the owner canceled or exited */
@@ -74,8 +74,8 @@ static int connect_to_runner(struct proxy *p)
 static int wait_for_greeting(struct proxy *p)
 {
     uint64_t until_us = now_us() + GREETING_TIMEOUT_US;
-    /* Signals from the owner stay queued. A cleanup command must be registered even if it is
-     * already due. */
+    /* The owner's hangup cancels the wait, whereas its signals stay queued. A cleanup command
+     * ignores the hangup, because it must be registered even if it is already due. */
     struct pollfd fds[] = {{.fd = p->runner_fd, .events = POLLIN},
                            {.fd = is_deferred(p) ? -1 : p->owner_fd, .events = POLLRDHUP}};
     while (fds[0].revents == 0 && fds[1].revents == 0) {
@@ -83,7 +83,7 @@ static int wait_for_greeting(struct proxy *p)
         if (now >= until_us) {
             return ETIMEDOUT;
         }
-        poll(fds, 2, (int)((until_us - now) / 1000) + 1);
+        poll(fds, 2, (int)((until_us - now) / 1000) + 1); /* Round up to avoid spinning. */
     }
     return fds[1].revents != 0 ? ECANCELED : 0;
 }
@@ -161,6 +161,7 @@ static int start(struct proxy *p)
 
 /* ---- relaying -------------------------------------------------------------------------------- */
 
+/* Sends the current deadline and a signal. With a signal of 0, sends only a changed deadline. */
 static void send_control(struct proxy *p, int signal)
 {
     const struct runner_control control = {.deadline_us = *p->deadline_us, .signal = signal};
@@ -175,13 +176,15 @@ static void send_control(struct proxy *p, int signal)
     buffer_close(&message);
 }
 
+/* Passes on the owner's deadline, signals and cancellation. */
 static void relay_owner(struct proxy *p)
 {
     send_control(p, 0);
     uint8_t number;
     ssize_t got;
     while (!p->is_owner_done && (got = recv(p->owner_fd, &number, 1, MSG_DONTWAIT)) >= 0) {
-        if (got == 0 || number == SIGKILL) { /* Unlike a message, EOF cannot be dropped. */
+        /* Cancel by closing this direction, because a message is dropped if the socket is full. */
+        if (got == 0 || number == SIGKILL) {
             p->is_owner_done = true;
             shutdown(p->runner_fd, SHUT_WR);
         } else {
@@ -219,22 +222,33 @@ static void relay_runner(struct proxy *p, struct supervisor_event *last)
     if (got <= 0 || runner_event_decode(bytes_of(data, (size_t)got), &event) != ERR_OK ||
         !is_valid_event(p, &event)) {
         disconnect(p);
-    } else if (event.kind == SUPERVISOR_STARTED) {
+        return;
+    }
+    switch (event.kind) {
+    case SUPERVISOR_STARTED:
         p->has_started = true;
         if (is_deferred(p)) {
             p->marker = cleanup_marker_create(&p->spec->deferral.markers, p->spec->deferral.label);
         }
         send_event(p, &event);
-    } else if (event.kind != SUPERVISOR_STUCK) {
+        break;
+    case SUPERVISOR_STUCK:
+        if (!p->stuck_reported) {
+            p->stuck_reported = true;
+            cleanup_marker_unlock(&p->marker);
+            send_event(p, &event);
+        }
+        break;
+    case SUPERVISOR_FAILED:
+    case SUPERVISOR_EXITED:
         *last = event;
+        /* The owner would take a pid for one of its own orphans. It also prints the directory if
+         * cwd is set, so there must be one. */
         last->pid = 0;
         last->cwd = event.cwd && p->spec->cwd != NULL;
         p->has_final_event = true;
         disconnect(p);
-    } else if (!p->stuck_reported) {
-        p->stuck_reported = true;
-        cleanup_marker_unlock(&p->marker);
-        send_event(p, &event);
+        break;
     }
 }
 
@@ -245,15 +259,19 @@ static void report_if_stuck(struct proxy *p, uint64_t now)
     if (p->canceled_us == 0 && (p->is_owner_done || p->runner_fd < 0 || now >= *p->deadline_us)) {
         p->canceled_us = now;
     }
-    if (p->canceled_us != 0 && now - p->canceled_us > 2 * (uint64_t)SUPERVISOR_STUCK_US &&
-        !p->stuck_reported && !is_deferred(p)) {
+    /* The longer delay lets a working runner report first, with the ID of the process. */
+    const bool is_overdue =
+        p->canceled_us != 0 && now - p->canceled_us > 2 * (uint64_t)SUPERVISOR_STUCK_US;
+    if (is_overdue && !p->stuck_reported && !is_deferred(p)) {
         p->stuck_reported = true;
         send_event(p, &(struct supervisor_event){.kind = SUPERVISOR_STUCK});
     }
 }
 
-/* The kernel must confirm a final event. The loss of the connection proves nothing, because systemd
- * has yet to kill the processes of a runner that has exited, and a program may be about to start. */
+/* Returns true if the proxy may exit. The runner is not trusted, so the cgroup must confirm a final
+ * event. The loss of the connection proves nothing, because systemd has yet to kill the processes
+ * of a runner that has exited, and a program may be about to start. Only a cleanup command ends at
+ * once in that case; see struct process_cleanup. */
 static bool is_finished(const struct proxy *p)
 {
     if (p->has_final_event) {
@@ -262,6 +280,7 @@ static bool is_finished(const struct proxy *p)
     return p->runner_fd < 0 && (is_deferred(p) || cgroup_is_removed(p->witness_fd));
 }
 
+/* Relays in both directions until the program has finished, and returns the final event. */
 static struct supervisor_event relay(struct proxy *p)
 {
     /* The status if the runner is lost; see struct process_cleanup. */

@@ -23,13 +23,14 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-/* Also returns true if an ancestor exits during the search. The next pass then decides. */
+/* Returns true if the process or an ancestor supervises a cleanup command. Also returns true if an
+ * ancestor exits during the search, which leaves the decision to the next pass. */
 static bool may_belong_to_cleanup(pid_t pid)
 {
     while (pid > 0 && supervisor_cleanup_limit_us(pid) == 0) {
         pid = process_parent(pid);
     }
-    return pid != 0;
+    return pid != 0; /* 0 is the parent of the root, and -1 means that a process has vanished. */
 }
 
 static void kill_unless_cleanup(void *ctx, pid_t pid)
@@ -41,14 +42,17 @@ static void kill_unless_cleanup(void *ctx, pid_t pid)
     }
     pass->limit_us = max_u64(pass->limit_us, limit_us);
     if (supervisor_is_running_as(pid)) {
-        /* A cleanup command starts when the monitors of the work have exited, so killing one would
-         * let the command overlap with a process that is slow to die. */
+        /* Supervisors and monitors are only resumed. A cleanup command starts when the monitors of
+         * the work have exited, so killing one would let the command overlap with a process that is
+         * slow to die. */
         kill(pid, SIGCONT);
     } else if (!may_belong_to_cleanup(pid)) {
         kill(pid, SIGKILL);
     }
 }
 
+/* Kills the programs that do not belong to a cleanup command, until the commands have finished or
+ * exceeded their time limits. */
 static void wait_for_cleanups(int cgroup_fd, void (*notify)(const char *state))
 {
     size_t fewest = SIZE_MAX;

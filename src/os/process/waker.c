@@ -13,6 +13,9 @@ bool waker_init(struct waker *w)
     sigemptyset(&events);
     sigaddset(&events, SIGCHLD);
     sigaddset(&events, SIGCONT);
+    /* The process may have been started with a standard descriptor closed. The waker must not take
+     * that number, because a supervisor or proxy replaces or closes descriptors 0 to 2. If
+     * signalfd() fails, fcntl() fails too, so one check covers both. */
     int fd = signalfd(-1, &events, SFD_CLOEXEC | SFD_NONBLOCK);
     w->fd = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
     close(fd);
@@ -22,6 +25,8 @@ bool waker_init(struct waker *w)
 
 void waker_arm(struct waker *w, uint64_t until_us)
 {
+    /* The additional nanosecond matters for a deadline of 0, which would otherwise disarm the
+     * timer. */
     struct itimerspec when = {.it_value = {.tv_sec = (time_t)(until_us / 1000000),
                                            .tv_nsec = (long)(until_us % 1000000) * 1000 + 1},
                               .it_interval = {.tv_nsec = TIMER_REPEAT_NS}};
