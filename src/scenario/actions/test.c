@@ -48,11 +48,14 @@ static void read_case(struct reader *r, struct scenario_case *c)
     }
 }
 
-/* scenario_loaded [cases] -> 1-based index of the case to run, or nil */
+/* scenario_loaded [cases] -> 1-based index of the case to run, or nil
+ * A file is executed once to list its cases, and again for each run of a case. The first execution
+ * records the cases and ends here. */
 void action_loaded(struct test_request *request)
 {
     struct driver *d = request->driver;
-    if (d->file == NULL) {
+    const bool is_running_case = d->file == NULL;
+    if (is_running_case) {
         struct buffer out = {0};
         write_u64(&out, d->run->number + 1);
         test_request_reply_buffer(request, &out);
@@ -75,6 +78,7 @@ struct reported {
     struct bytes outcome, message, where, trace, notes, checks;
 };
 
+/* The fields come from the built-in test module, so the only other key is "trace". */
 static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
 {
     struct reported *reported = ctx;

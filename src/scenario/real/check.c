@@ -1,5 +1,8 @@
 /* Black-box checks of the Raft invariants (Figure 3). Collects each node's status, stops the nodes
- * gracefully, and compares their logs on disk. */
+ * gracefully, compares their logs on disk, and starts them again.
+ *
+ * These phases are asynchronous. Each one sends a request, called a step, to every running node, and
+ * the next phase begins when all of them have replied. */
 #include <inttypes.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -11,21 +14,21 @@
 #include "scenario/real/internal.h"
 #include "wire/reader.h"
 
-enum { HASH_TEXT = 33 };
+enum { HASH_TEXT_BYTES = 33 }; /* includes the terminating NUL */
 
 /* Status reported by a node. */
 struct reported_status {
-    bool known;
+    bool known;                   /* the node has replied with a valid status */
     bool votes[TARGET_NODES_MAX]; /* voter flags in this node's membership, by node - 1 */
     uint64_t commit_index, last_applied;
-    char hash[HASH_TEXT]; /* state hash */
+    char hash[HASH_TEXT_BYTES]; /* state hash */
 };
 
 struct real_check {
     struct target_real *target;
     node_reply_fn reply;
     void *ctx;
-    bool last;
+    bool last;    /* the test ends with this check, so the nodes stay down */
     bool aborted; /* the cluster is being closed */
     bool was_running[TARGET_NODES_MAX];
     struct reported_status statuses[TARGET_NODES_MAX];
@@ -37,7 +40,7 @@ struct real_check {
 /* Context of one outstanding reply. */
 struct step {
     struct real_check *check;
-    uint32_t node;
+    uint32_t node; /* 1-based */
 };
 
 __attribute__((format(printf, 2, 3))) static void record_violation(struct real_check *c,
@@ -90,6 +93,7 @@ static struct step *begin_step(struct real_check *c, uint32_t node)
 
 /* ---- log checks ------------------------------------------------------------------------------ */
 
+/* a and b are 0-based node indexes, like the other subscripts in these checks. */
 static void compare_logs(struct real_check *c, const struct disk_log *logs, uint32_t a, uint32_t b)
 {
     uint64_t index = disk_log_mismatch(&logs[a], &logs[b]);
@@ -100,8 +104,8 @@ static void compare_logs(struct real_check *c, const struct disk_log *logs, uint
                          a + 1, b + 1, index);
     }
     uint64_t commit_a = c->statuses[a].commit_index, commit_b = c->statuses[b].commit_index;
-    uint64_t both = commit_a < commit_b ? commit_a : commit_b;
-    for (uint64_t i = 1; i <= both; i++) {
+    uint64_t common_commit = commit_a < commit_b ? commit_a : commit_b;
+    for (uint64_t i = 1; i <= common_commit; i++) {
         if (disk_log_differ(&logs[a], &logs[b], i)) {
             record_violation(
                 c,
@@ -129,6 +133,7 @@ static void check_durability(struct real_check *c, const struct disk_log *logs, 
                 continue;
             }
             voters++;
+            /* A node that has compacted the entry still holds it in its snapshot. */
             if (i <= logs[k].last && !disk_log_differ(&logs[owner], &logs[k], i)) {
                 copies++;
             }
@@ -166,6 +171,7 @@ static void check_logs(struct real_check *c)
 
 /* ---- status checks --------------------------------------------------------------------------- */
 
+/* Checks that nodes which have applied the same number of entries have the same state. */
 static void check_states(struct real_check *c)
 {
     for (uint32_t a = 0; a < c->target->nodes; a++) {
@@ -182,10 +188,14 @@ static void check_states(struct real_check *c)
     }
 }
 
+/* Returns true if the node reports in this event that it has become the leader. */
 static bool is_own_election(const struct real_event *e)
 {
+    if (strcmp(e->name, "leader_elected") != 0) {
+        return false;
+    }
     struct reader r = reader_of(slice_bytes(e->fields));
-    uint32_t count = strcmp(e->name, "leader_elected") == 0 ? read_map(&r) : 0;
+    uint32_t count = read_map(&r);
     for (uint32_t i = 0; i < count; i++) {
         struct bytes key = read_str(&r, UINT32_MAX);
         if (bytes_is(key, "is_self")) {
@@ -216,12 +226,12 @@ static void check_elections(struct real_check *c)
     }
 }
 
-static void read_state_hash(struct reader *r, char out[HASH_TEXT])
+static void read_state_hash(struct reader *r, char out[HASH_TEXT_BYTES])
 {
     uint32_t count = read_map(r);
     for (uint32_t i = 0; i < count && r->err == ERR_OK; i++) {
         if (bytes_is(read_str(r, UINT32_MAX), "hash")) {
-            read_text(r, out, HASH_TEXT);
+            read_text(r, out, HASH_TEXT_BYTES);
         } else {
             read_skip(r);
         }
@@ -274,7 +284,7 @@ static void read_status(struct bytes status, struct reported_status *out)
     out->known = reader_end(&r) == ERR_OK;
 }
 
-/* ---- the steps ------------------------------------------------------------------------------ */
+/* ---- phases, from last to first ------------------------------------------------------------- */
 
 static void on_started(void *ctx, const struct node_reply *reply)
 {

@@ -64,23 +64,32 @@ static enum err add_config(const struct host *h, struct buffer *out, struct errm
     buffer_add_format(out,
                       ",\n  stop_ms = 2000, log = { level = \"debug\", format = \"logfmt\" },\n  ");
     buffer_add_format(out, "event_history = %s, ", o->event_history ? "true" : "false");
+    /* The test's settings follow the defaults, because the last of two equal keys takes effect. */
     buffer_add_bytes(out, buffer_bytes(&o->settings));
     enum err e = add_apps(h->scripts != NULL ? h->scripts : o, out, errmsg);
     buffer_add_format(out, "}\n");
     return e;
 }
 
+static enum err write_file(const char *path, struct bytes text, struct errmsg *errmsg)
+{
+    FILE *file = fopen(path, "we");
+    if (file != NULL) {
+        const bool is_written = fwrite(text.data, 1, text.size, file) == text.size;
+        const bool is_closed = fclose(file) == 0;
+        if (is_written && is_closed) {
+            return ERR_OK;
+        }
+    }
+    return err_format(errmsg, ERR_IO, "cannot write %s: %s", path, strerror(errno));
+}
+
 enum err target_real_write_config(const struct host *h, struct errmsg *errmsg)
 {
     struct buffer text = {0};
     enum err e = add_config(h, &text, errmsg);
-    FILE *file = e == ERR_OK ? fopen(h->config, "we") : NULL;
-    bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size;
-    if (file != NULL && fclose(file) != 0) {
-        written = false;
-    }
-    if (e == ERR_OK && !written) {
-        e = err_format(errmsg, ERR_IO, "cannot write %s: %s", h->config, strerror(errno));
+    if (e == ERR_OK) {
+        e = write_file(h->config, buffer_bytes(&text), errmsg);
     }
     buffer_close(&text);
     return e;

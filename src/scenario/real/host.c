@@ -1,4 +1,8 @@
-/* One host of a real cluster: its guardian, node process and RPC connections. */
+/* One host of a real cluster: its guardian, node process and RPC connections.
+ *
+ * Only the guardian is a child of this process. It runs with --test-manual-restart, so a node that
+ * has crashed stays down until the guardian receives SIGHUP. The node counts as up once its control
+ * socket accepts a connection. */
 #include <errno.h>
 #include <signal.h>
 #include <stdio.h>
@@ -21,6 +25,7 @@ static void on_timer(void *ctx);
 
 /* ---- replies --------------------------------------------------------------------------------- */
 
+/* Replies to the pending start, stop or crash request, if there is one, and wakes the driver. */
 static void complete_request(struct host *h, enum err err, const char *message)
 {
     node_reply_fn reply = h->reply;
@@ -55,6 +60,7 @@ static struct node_mark_at mark_position(const struct host *h)
     return (struct node_mark_at){.time_us = target_real_now_us(h->target), .node = h->node};
 }
 
+/* Records that the node is down, closes the connections to it, and stops watching its process. */
 static void detach_node(struct host *h)
 {
     node_marks_add_down(h->target->options->marks, mark_position(h), "process exited");
@@ -66,6 +72,7 @@ static void detach_node(struct host *h)
     h->paused = false;
 }
 
+/* Starts polling for the node's control socket; see poll_startup(). */
 static void await_node(struct host *h)
 {
     h->state = HOST_STARTING;
@@ -93,10 +100,12 @@ static void on_node_exited(void *ctx)
 {
     struct host *h = ctx;
     detach_node(h);
+    /* A crash of the whole host is completed by on_guardian_exited(). */
     if (h->crashing && !h->off) {
         loop_timer_set(h->timer, 0); /* poll until the guardian reaps the zombie */
     } else if (h->state == HOST_UP) {
         h->state = HOST_CRASHED;
+        /* on_timer() reports a crash, unless the guardian exits first and thereby explains it. */
         h->unexpected_exit = true;
         loop_timer_set(h->timer, EXIT_GRACE_US);
     }
@@ -162,7 +171,7 @@ static void connect_control(struct host *h)
 }
 
 /* Parses the err= field of the last error line. Defaults to ERR_IO. */
-static enum err last_error(const struct host *h)
+static enum err last_error_code(const struct host *h)
 {
     const char *at = strstr(h->last_error, " err=");
     char name[32] = "";
@@ -179,14 +188,15 @@ static const char *last_error_message(const struct host *h)
     return message != NULL ? message : h->last_error;
 }
 
-/* Returns true if the node was removed or wiped, in which case it is expected to exit. */
+/* Returns true if the node was removed or wiped, in which case it is expected to exit. A removed
+ * node logs ERR_NOT_FOUND. */
 static bool is_exit_expected(const struct host *h)
 {
-    return h->wiped || last_error(h) == ERR_NOT_FOUND;
+    return h->wiped || last_error_code(h) == ERR_NOT_FOUND;
 }
 
-/* Returns true if the guardian has had no child for too long during startup. */
-static bool has_startup_failed(struct host *h)
+/* Counts one poll, and returns true if the guardian has had no child for too many of them. */
+static bool poll_for_missing_node(struct host *h)
 {
     if (process_first_child(child_pid(h->guardian)) > 0) {
         h->childless = 0;
@@ -200,13 +210,16 @@ static const char *last_error_message_or(const struct host *h, const char *fallb
     return h->last_error[0] != 0 ? last_error_message(h) : fallback;
 }
 
+/* Makes one attempt to connect to a starting node. If it fails, on_control_broken() schedules the
+ * next one. The attempts continue after the request has timed out. */
 static void poll_startup(struct host *h)
 {
-    if (has_startup_failed(h)) {
+    if (poll_for_missing_node(h)) {
         h->state = HOST_CRASHED;
         rpc_channel_close(h->control);
         h->control = NULL;
-        complete_request(h, last_error(h), last_error_message_or(h, "node exited during startup"));
+        complete_request(h, last_error_code(h),
+                         last_error_message_or(h, "node exited during startup"));
         return;
     }
     const uint64_t timeout_us = h->target->stage->timeout_scale * START_TIMEOUT_US;
@@ -220,7 +233,8 @@ static void on_timer(void *ctx)
 {
     struct host *h = ctx;
     if (h->crashing) {
-        if (kill(h->pid, 0) == 0) {
+        const bool awaits_reaping = kill(h->pid, 0) == 0;
+        if (awaits_reaping) {
             loop_timer_set(h->timer, POLL_INTERVAL_US);
         } else {
             node_reaped(h);
@@ -253,6 +267,7 @@ static void on_guardian_exited(void *ctx, int status)
     struct host *h = ctx;
     enum host_state before = h->state;
     bool killed = h->crashing;
+    /* A node that the cluster rejects during startup fails the start request instead. */
     bool rejected = before != HOST_STARTING && is_exit_expected(h);
     bool planned = rejected || (WIFEXITED(status) && WEXITSTATUS(status) == 0);
     child_free(h->guardian);
@@ -266,7 +281,7 @@ static void on_guardian_exited(void *ctx, int status)
         target_real_note(h->target, h->node, killed ? "host powered off" : "stopped");
         complete_request(h, ERR_OK, NULL);
     } else if (h->reply != NULL) {
-        complete_request(h, last_error(h), last_error_message(h));
+        complete_request(h, last_error_code(h), last_error_message(h));
     } else if (before != HOST_DOWN) {
         target_real_fail(h->target, "n%u exited unexpectedly: %s", h->node,
                          last_error_message_or(h, "see the node log"));
@@ -311,6 +326,7 @@ void host_start(struct host *h, node_reply_fn reply, void *ctx)
     h->last_error[0] = 0;
     h->unexpected_exit = false;
     if (h->off) {
+        /* The connections from before the power loss must not deliver their data after the cut ends. */
         target_real_reset_links(h->target, h->node);
         h->off = false;
         target_real_set_cuts(h->target);
@@ -338,6 +354,7 @@ void host_stop(struct host *h, node_reply_fn reply, void *ctx)
 
 void host_crash(struct host *h, const struct target_crash *how, node_reply_fn reply, void *ctx)
 {
+    /* After a crash of the node alone, the guardian remains for a host crash to kill. */
     bool can_crash = h->state == HOST_UP || (how->host && h->state == HOST_CRASHED);
     if (!can_crash) {
         reject(reply, ctx, ERR_NOT_FOUND, "node is not running");
@@ -385,7 +402,7 @@ enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct 
     snprintf(h->directory, sizeof h->directory, "%s/n%u", t->directory, node);
     snprintf(h->config, sizeof h->config, "%s/n%u.lua", t->directory, node);
     snprintf(h->control_path, sizeof h->control_path, "%s/control", h->directory);
-    struct address socket;
+    struct address socket; /* only for checking that the path fits into a socket address */
     enum err e = address_from_path(h->control_path, &socket, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -430,7 +447,7 @@ void host_close(struct host *h)
     }
     loop_timer_free(h->timer);
     target_real_http_close(h);
-    for (int i = 0; i < 3; i++) {
+    for (size_t i = 0; i < sizeof h->reserved / sizeof h->reserved[0]; i++) {
         if (h->reserved[i] >= 0) {
             close(h->reserved[i]);
         }

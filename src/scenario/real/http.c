@@ -30,7 +30,10 @@ static void free_call(struct real_http *pending)
     free(pending);
 }
 
-static void set_headers(struct http_call *call, const struct http_reply *reply, char *type)
+/* Adds the reply's headers to the call. Content-Type is copied to type instead, because http_reply()
+ * takes it as an argument. */
+static void set_headers(struct http_call *call, const struct http_reply *reply,
+                        char type[NAME_MAX_BYTES])
 {
     struct reader r;
     uint32_t count = http_reply_fields(reply, &r);
@@ -38,9 +41,12 @@ static void set_headers(struct http_call *call, const struct http_reply *reply, 
         char name[NAME_MAX_BYTES], value[VALUE_MAX_BYTES];
         read_text(&r, name, sizeof name);
         read_text(&r, value, sizeof value);
-        if (r.err == ERR_OK && strcasecmp(name, "content-type") == 0) {
+        if (r.err != ERR_OK) {
+            return;
+        }
+        if (strcasecmp(name, "content-type") == 0) {
             text_copy(type, NAME_MAX_BYTES, value);
-        } else if (r.err == ERR_OK) {
+        } else {
             http_add_header(call, name, value);
         }
     }
@@ -76,6 +82,8 @@ static void on_handler_returned(void *ctx, uint64_t number)
     }
 }
 
+/* Responds once the mock server's latency has elapsed. If the test's handler has yet to return,
+ * on_handler_returned() sets the timer again. */
 static void on_timer(void *ctx)
 {
     struct real_http *pending = ctx;
@@ -149,6 +157,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     pending->number = record_request(h, call, request, url, outcome);
     pending->timer = loop_timer_new(t->stage->loop, on_timer, pending);
     LIST_INSERT_HEAD(&t->http_calls, pending, link);
+    /* A request without a response stays pending until target_real_http_close(). */
     if (outcome != HTTP_NO_RESPONSE) {
         loop_timer_set(pending->timer, sim_span_sample(rule->latency, &t->rng));
     }

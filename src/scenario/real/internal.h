@@ -33,9 +33,9 @@ struct stage_real {
     uint64_t started_us;
     char program[PATH_MAX];
     char directory[PATH_MAX / 2]; /* parent of the cluster directories */
-    uint64_t opened;
-    uint32_t timeout_scale;
-    bool wake_driver; /* stage_run() should return to the driver */
+    uint64_t opened;              /* number of targets opened so far; gives each one its own seed */
+    uint32_t timeout_scale;       /* see struct stage_real_options */
+    bool wake_driver;             /* stage_run() should return to the driver */
     LIST_HEAD(, target_real) targets;
 };
 
@@ -60,19 +60,19 @@ struct host {
     const struct target_options *scripts; /* per-node script override, or NULL */
 
     enum host_state state;
-    bool ever_up;
-    bool wiped; /* peers may reject the node, causing it to exit */
+    bool ever_up; /* the node has run, so its directory has a log to check */
+    bool wiped;   /* peers may reject the node, causing it to exit */
     bool paused;
     bool off;             /* powered off; all links are blocked */
-    bool crashing;        /* SIGKILL was sent */
-    bool restarting;      /* restart after the crash */
-    bool unexpected_exit; /* exited unexpectedly */
+    bool crashing;        /* SIGKILL was sent, and the crash request has not completed yet */
+    bool restarting;      /* while crashing: restart the node afterward */
+    bool unexpected_exit; /* the node has exited on its own, which has not been reported yet */
     struct child *guardian;
     pid_t pid;                   /* node PID until reaped, or 0 */
     struct process_watch *watch; /* watches pid */
     struct rpc_channel *control; /* NULL unless starting or up */
     struct rpc_channel *calls;   /* client connection; NULL unless up */
-    struct loop_timer *timer;    /* polls for startup or reaping */
+    struct loop_timer *timer;    /* polls for startup or reaping, or reports unexpected_exit */
     uint64_t starting_us;        /* time at which startup began */
     uint32_t childless;          /* consecutive polls that found no node process */
     node_reply_fn reply;         /* pending start, stop or crash request, or NULL */
@@ -80,6 +80,7 @@ struct host {
     char last_error[512]; /* last error-level log line */
 };
 
+/* A hook event that a node has reported. time_us is on the stage's clock. */
 struct real_event {
     uint64_t time_us;
     uint32_t node;
@@ -88,6 +89,7 @@ struct real_event {
     struct slice fields;
 };
 
+/* A pending RPC call. */
 struct real_call {
     LIST_ENTRY(real_call) link;
     struct target_real *target;
@@ -104,7 +106,7 @@ struct target_real {
     uint32_t nodes; /* spares included */
     struct host hosts[TARGET_NODES_MAX];
     struct proxy *proxies[TARGET_NODES_MAX][TARGET_NODES_MAX]; /* [from - 1][to - 1] */
-    bool cut[TARGET_NODES_MAX][TARGET_NODES_MAX];
+    bool cut[TARGET_NODES_MAX][TARGET_NODES_MAX]; /* links cut by the test; same indexes */
     struct real_timeline *timeline;
     struct real_event *events; /* sorted by time */
     size_t events_count, events_capacity;
@@ -113,11 +115,11 @@ struct target_real {
     LIST_HEAD(, real_http) http_calls; /* pending requests from scripts */
     struct http_client *http_client;   /* for requests to nodes */
     LIST_HEAD(, real_http_request) http_requests;
-    struct rng rng;
+    struct rng rng;           /* for the outcomes and latencies of the mock servers */
     struct real_check *check; /* check in progress, or NULL */
     bool closing;
     bool preserved;    /* preserve the directory on close */
-    char failure[640]; /* "": none */
+    char failure[640]; /* first failure, or empty */
 };
 
 static inline struct target_real *target_real_of(struct target *t)
@@ -155,7 +157,8 @@ void target_real_membership(const struct target_real *t, struct membership *out)
 
 /* ---- host.c ---- */
 
-/* Errors: IO. */
+/* Reserves the host's ports and creates its directory, but starts no process. Call host_close() even
+ * after a failure. Errors: IO. */
 enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct errmsg *errmsg);
 /* Kills the host's processes and frees its resources. */
 void host_close(struct host *h);

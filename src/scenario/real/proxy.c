@@ -16,7 +16,7 @@
 enum {
     FRAME_BYTES_MAX = 64 << 20, /* nodes enforce their own limits */
     LANE_BYTES_MAX = 16 << 20,  /* buffer limit before applying backpressure */
-    MESSAGE_TYPES = 8,
+    MESSAGE_TYPES = 8,          /* number of bits in enum target_message */
 };
 
 /* A frame awaiting its delivery time. */
@@ -64,7 +64,7 @@ struct proxy {
     struct listener *listener;
     struct link_rules rules;
     bool cut_forward, cut_reverse;
-    struct target_rpcs rpcs[MESSAGE_TYPES];
+    struct target_rpcs rpcs[MESSAGE_TYPES]; /* indexed by the position of the type's bit */
     TAILQ_HEAD(, relay) relays;
     uint32_t relays_count;
     uint8_t scratch[FRAME_SCRATCH_BYTES];
@@ -78,6 +78,7 @@ static bool is_cut(const struct lane *l)
 
 /* ---- frames in ------------------------------------------------------------------------------ */
 
+/* Adds a reference to the frame to the lane's delayed frames. release_due() sets the timer. */
 static void schedule_frame(struct lane *l, struct slice frame, const struct link_delivery *delivery)
 {
     uint64_t due_us = clock_now_us(&l->relay->proxy->clock) + delivery->delay_us;
@@ -116,8 +117,10 @@ static bool on_frame(void *ctx, struct slice frame)
     struct lane *l = ctx;
     struct relay *r = l->relay;
     struct proxy *p = r->proxy;
-    bool first = l->frames++ == 0;
-    if (l == &r->reverse || first || frame.size == 0) {
+    l->frames++;
+    /* The first frame is a handshake or an exit proof, and an empty frame is a ping. */
+    const bool is_message = l == &r->forward && l->frames > 1 && frame.size > 0;
+    if (!is_message) {
         struct link_delivery plain = link_rules_baseline(&p->rules);
         schedule_frame(l, frame, &plain);
         return true;
@@ -170,6 +173,7 @@ static void close_relay(struct relay *r)
 
 /* ---- frames out ----------------------------------------------------------------------------- */
 
+/* Moves the frames that are due to the write queue, and sets the timer for the next one. */
 static void release_due(struct lane *l)
 {
     uint64_t now_us = clock_now_us(&l->relay->proxy->clock);
@@ -205,10 +209,10 @@ static void update_backpressure(struct lane *l)
     }
 }
 
-/* Forwards the frames that are due. reverse is the opposite lane. */
-static void flush_lane(struct lane *l, struct lane *reverse)
+/* Forwards the frames that are due. The receiver of l is the sender of the opposite lane. */
+static void flush_lane(struct lane *l, struct lane *opposite)
 {
-    if (l->relay->connected && !is_cut(l) && !reverse->closed) {
+    if (l->relay->connected && !is_cut(l) && !opposite->closed) {
         release_due(l);
         if (!l->blocked) {
             enum err e = frame_queue_write(&l->queue, l->to->fd);
@@ -216,7 +220,7 @@ static void flush_lane(struct lane *l, struct lane *reverse)
                 l->blocked = true;
                 event_add(l->to->writable, NULL);
             } else if (e != ERR_OK) { /* the receiver has disconnected */
-                reverse->closed = true;
+                opposite->closed = true;
             }
         }
     }
@@ -234,9 +238,10 @@ static void flush_or_close(struct relay *r)
 {
     flush_lane(&r->forward, &r->reverse);
     flush_lane(&r->reverse, &r->forward);
-    bool never_connected = r->forward.closed && r->target.fd < 0;
-    if (never_connected || is_drained(&r->forward) || is_drained(&r->reverse) ||
-        (r->forward.closed && r->reverse.closed)) {
+    const bool has_client_given_up = r->forward.closed && r->target.fd < 0;
+    const bool have_both_closed = r->forward.closed && r->reverse.closed;
+    if (has_client_given_up || have_both_closed || is_drained(&r->forward) ||
+        is_drained(&r->reverse)) {
         close_relay(r);
     }
 }
@@ -266,6 +271,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     struct lane *l = ctx;
     struct relay *r = l->relay;
     l->blocked = false;
+    /* The target's socket first becomes writable when its connection attempt has ended. */
     if (l == &r->forward && !r->connected) {
         if (socket_connect_result(fd) != 0) {
             close_relay(r);
@@ -298,7 +304,8 @@ static void init_lane(struct relay *r, struct lane *l, struct endpoint *from, st
     l->timer = loop_timer_new(r->proxy->loop, on_due, l);
 }
 
-/* Connects to the target unless the link is cut. On failure, frees r and returns false. */
+/* Starts to connect to the target, unless that has been done already. While the link is cut, it is
+ * left to proxy_cut(). On failure, frees r and returns false. */
 static bool connect_target(struct relay *r)
 {
     const struct proxy *p = r->proxy;

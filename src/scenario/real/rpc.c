@@ -8,9 +8,9 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-#define TIMEOUT_US UINT64_C(1000000)
+#define CONTROL_TIMEOUT_US UINT64_C(1000000)
 
-enum { EVENT_FIELDS_MAX = 1 << 20 };
+enum { EVENT_FIELDS_BYTES_MAX = 1 << 20 };
 
 /* ---- calls ---------------------------------------------------------------------------------- */
 
@@ -55,9 +55,10 @@ void target_real_control(struct target *target, uint32_t node, const char *metho
 {
     struct target_real *t = target_real_of(target);
     struct host *h = &t->hosts[node - 1];
-    bool no_timeout = strcmp(method, "eval") == 0; /* eval has no timeout */
-    send_call(t, h->state == HOST_UP ? h->control : NULL, method, params,
-              no_timeout ? 0 : t->stage->timeout_scale * TIMEOUT_US, reply, ctx);
+    /* Evaluated code may block for any length of time. */
+    const uint64_t timeout_us =
+        strcmp(method, "eval") == 0 ? 0 : t->stage->timeout_scale * CONTROL_TIMEOUT_US;
+    send_call(t, h->state == HOST_UP ? h->control : NULL, method, params, timeout_us, reply, ctx);
 }
 
 /* ---- events --------------------------------------------------------------------------------- */
@@ -71,7 +72,7 @@ void target_real_record_event(struct target_real *t, uint32_t node, struct bytes
     read_text(&r, event.name, sizeof event.name);
     event.term = read_u64(&r);
     struct bytes fields = read_raw(&r);
-    if (reader_end(&r) != ERR_OK || fields.size > EVENT_FIELDS_MAX) {
+    if (reader_end(&r) != ERR_OK || fields.size > EVENT_FIELDS_BYTES_MAX) {
         target_real_fail(t, "n%u sent a malformed event", node);
         return;
     }
@@ -81,6 +82,7 @@ void target_real_record_event(struct target_real *t, uint32_t node, struct bytes
                          (struct node_mark_at){.time_us = event.time_us, .node = node}, event.name,
                          event.term, fields);
     ARRAY_MAKE_ROOM(t->events, t->events_count, t->events_capacity, 256);
+    /* The events of different nodes can arrive out of order. */
     size_t at = t->events_count++;
     for (; at > 0 && t->events[at - 1].time_us > event.time_us; at--) {
         t->events[at] = t->events[at - 1];
@@ -94,6 +96,7 @@ static bool matches_filter(const struct real_event *e, const struct target_event
            (filter->node == 0 || filter->node == e->node) && e->time_us >= filter->since_us;
 }
 
+/* Writes the event as one map with four common fields, followed by its own. */
 static void write_event(struct buffer *out, const struct real_event *e)
 {
     struct reader r = reader_of(slice_bytes(e->fields));
@@ -112,11 +115,12 @@ static void write_event(struct buffer *out, const struct real_event *e)
     }
 }
 
+/* A query that waits for the events that the nodes have sent but that have not arrived yet. */
 struct events_query {
     struct target_real *target;
     struct target_events_filter filter;
-    char name[32];
-    uint32_t pending;
+    char name[32];    /* storage for filter.name */
+    uint32_t pending; /* outstanding calls of on_events_fence() */
     node_reply_fn reply;
     void *ctx;
 };
@@ -140,7 +144,8 @@ static void reply_events(struct events_query *q)
     free(q);
 }
 
-/* The reply acts as a barrier: all earlier events from that node have arrived. */
+/* A node sends its events and its replies over the same control connection, so any reply shows that
+ * all its earlier events have arrived. */
 static void on_events_fence(void *ctx, const struct node_reply *reply)
 {
     (void)reply;

@@ -19,7 +19,7 @@
 #include "scenario/write_log.h"
 #include "wire/writer.h"
 
-enum { WALK_FDS = 16 };
+enum { WALK_FDS = 16 }; /* directories that nftw() may keep open */
 
 uint64_t target_real_now_us(const struct target_real *t)
 {
@@ -191,10 +191,11 @@ static void real_heal(struct target *target)
     struct target_real *t = target_real_of(target);
     target_real_note(t, 0, "healed");
     memset(t->cut, 0, sizeof t->cut);
-    for (uint32_t i = 0; i < t->nodes * t->nodes; i++) {
-        struct proxy *p = t->proxies[i / t->nodes][i % t->nodes];
-        if (p != NULL) {
-            proxy_heal(p);
+    for (uint32_t from = 0; from < t->nodes; from++) {
+        for (uint32_t to = 0; to < t->nodes; to++) {
+            if (t->proxies[from][to] != NULL) {
+                proxy_heal(t->proxies[from][to]);
+            }
         }
     }
     target_real_set_cuts(t);
@@ -204,12 +205,16 @@ static struct target_rpcs real_rpcs(const struct target *target, uint32_t node, 
 {
     const struct target_real *t = target_real_of_const(target);
     struct target_rpcs sum = {0};
-    for (uint32_t i = 0; i < t->nodes * t->nodes; i++) {
-        const struct proxy *p = t->proxies[i / t->nodes][i % t->nodes];
-        if (p != NULL && (node == 0 || node - 1 == i / t->nodes)) {
-            struct target_rpcs link_total = proxy_rpcs(p, types);
-            sum.count += link_total.count;
-            sum.bytes += link_total.bytes;
+    for (uint32_t from = 0; from < t->nodes; from++) {
+        if (node != 0 && from != node - 1) {
+            continue;
+        }
+        for (uint32_t to = 0; to < t->nodes; to++) {
+            if (t->proxies[from][to] != NULL) {
+                struct target_rpcs link_total = proxy_rpcs(t->proxies[from][to], types);
+                sum.count += link_total.count;
+                sum.bytes += link_total.bytes;
+            }
         }
     }
     return sum;
@@ -273,6 +278,7 @@ static void real_close(struct target *target)
 {
     struct target_real *t = target_real_of(target);
     t->closing = true;
+    /* Closing the hosts fails their pending requests, which must not advance a check. */
     target_real_check_close(t);
     close_resources(t);
     ASSERT(LIST_EMPTY(&t->calls));
@@ -354,27 +360,33 @@ static enum err write_logs(struct target_real *t, struct errmsg *errmsg)
             term = max_u64(term, log->terms[log->count - 1]);
         }
     }
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < t->nodes && term > 0 && e == ERR_OK; i++) {
+    if (term == 0) { /* The test has specified no logs. */
+        return ERR_OK;
+    }
+    for (uint32_t i = 0; i < t->nodes; i++) {
         const struct target_log *log = &t->options->logs[i];
         struct posix_fs *fs;
-        e = posix_fs_open(t->hosts[i].directory, &fs, errmsg);
-        if (e == ERR_OK) {
-            const struct write_log w = {
-                .fs = posix_fs_port(fs),
-                .entropy = system_entropy(),
-                .cluster = TARGET_REAL_CLUSTER,
-                .first = &members,
-                .node = i,
-                .terms = log->terms,
-                .count = log->count,
-                .term = term,
-            };
-            e = write_log(&w, errmsg);
-            posix_fs_close(fs);
+        enum err e = posix_fs_open(t->hosts[i].directory, &fs, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        const struct write_log w = {
+            .fs = posix_fs_port(fs),
+            .entropy = system_entropy(),
+            .cluster = TARGET_REAL_CLUSTER,
+            .first = &members,
+            .node = i,
+            .terms = log->terms,
+            .count = log->count,
+            .term = term,
+        };
+        e = write_log(&w, errmsg);
+        posix_fs_close(fs);
+        if (e != ERR_OK) {
+            return e;
         }
     }
-    return e;
+    return ERR_OK;
 }
 
 static enum err open_resources(struct target_real *t, struct errmsg *errmsg)
@@ -383,19 +395,22 @@ static enum err open_resources(struct target_real *t, struct errmsg *errmsg)
         return err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s", t->directory,
                           strerror(errno));
     }
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
-        e = host_open(&t->hosts[i], t, i + 1, errmsg);
+    for (uint32_t i = 0; i < t->nodes; i++) {
+        enum err e = host_open(&t->hosts[i], t, i + 1, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
+    /* The proxies and the configurations need the addresses of all hosts. */
+    enum err e = open_proxies(t, t->options->seed + t->stage->opened++, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    e = open_proxies(t, t->options->seed + t->stage->opened++, errmsg);
-    for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
+    for (uint32_t i = 0; i < t->nodes; i++) {
         e = target_real_write_config(&t->hosts[i], errmsg);
-    }
-    if (e != ERR_OK) {
-        return e;
+        if (e != ERR_OK) {
+            return e;
+        }
     }
     return write_logs(t, errmsg);
 }
@@ -415,8 +430,9 @@ static enum err real_open(struct stage *stage, const struct target_options *opti
     LIST_INIT(&t->http_requests);
     t->http_client = http_client_new(&(struct http_client_options){
         .loop = s->loop, .agent = "moonkeeper-test", .proxies = {.no_proxy = "*"}});
-    rng_seed(&t->rng, ~options->seed);
+    rng_seed(&t->rng, ~options->seed); /* The proxies' seeds derive from the seed itself. */
     snprintf(t->directory, sizeof t->directory, "%s/moonkeeper-XXXXXX", s->directory);
+    /* The timeline counts from the creation of the stage, not of this cluster. */
     uint64_t now_us = clock_now_us(&s->clock) - s->started_us;
     t->timeline = real_timeline_new(clock_wall_ms(&s->clock) - (int64_t)(now_us / 1000));
     LIST_INSERT_HEAD(&s->targets, t, link);

@@ -17,7 +17,7 @@ struct line {
 };
 
 struct real_timeline {
-    int64_t wall_ms;
+    int64_t wall_ms; /* wall-clock time at time_us 0 */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
     struct line ring[LINES_KEPT]; /* the oldest line is at index begin % LINES_KEPT */
@@ -54,6 +54,7 @@ void real_timeline_set_live(struct real_timeline *t, void (*live)(void *ctx, con
     t->live_ctx = ctx;
 }
 
+/* Inserts a line in time order. A full ring loses its oldest line. */
 static void add_line(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *text)
 {
     char line[LINE_MAX], label[16] = "--";
@@ -86,14 +87,15 @@ void real_timeline_note(struct real_timeline *t, uint64_t time_us, uint32_t node
     add_line(t, time_us, node, text);
 }
 
-/* "ts=2026-11-21T14:23:17.123Z level=info msg=..." */
+/* Parses the start of a line such as "ts=2026-11-21T14:23:17.123Z level=info msg=...". *rest then
+ * points to the value of the level. Returns false, and sets nothing, for any other line. */
 static bool parse_timestamp(const char *line, int64_t *wall_ms, const char **rest)
 {
     struct tm tm = {0};
     int ms, used = 0;
-    if (sscanf(line, "ts=%d-%d-%dT%d:%d:%d.%dZ level=%n", &tm.tm_year, &tm.tm_mon, &tm.tm_mday,
-               &tm.tm_hour, &tm.tm_min, &tm.tm_sec, &ms, &used) != 7 ||
-        used == 0) {
+    const int numbers = sscanf(line, "ts=%d-%d-%dT%d:%d:%d.%dZ level=%n", &tm.tm_year, &tm.tm_mon,
+                               &tm.tm_mday, &tm.tm_hour, &tm.tm_min, &tm.tm_sec, &ms, &used);
+    if (numbers != 7 || used == 0) { /* %n is reached only if the text before it has matched too. */
         return false;
     }
     tm.tm_year -= 1900;
@@ -101,6 +103,18 @@ static bool parse_timestamp(const char *line, int64_t *wall_ms, const char **res
     *wall_ms = (int64_t)timegm(&tm) * 1000 + ms;
     *rest = line + used;
     return true;
+}
+
+/* Removes the field that names the node, which the label of the line already does. */
+static void remove_node_field(char *message, uint32_t node)
+{
+    char field[24];
+    snprintf(field, sizeof field, " node=n%" PRIu32, node);
+    char *start = strstr(message, field);
+    if (start != NULL) {
+        const char *rest = start + strlen(field);
+        memmove(start, rest, strlen(rest) + 1);
+    }
 }
 
 void real_timeline_log(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *line)
@@ -115,13 +129,9 @@ void real_timeline_log(struct real_timeline *t, uint64_t time_us, uint32_t node,
         /* The timestamp must not be later than the time at which the line was read. */
         time_us = stamp_us < time_us ? stamp_us : time_us;
     }
-    char message[LINE_MAX], name[24];
-    snprintf(name, sizeof name, " node=n%" PRIu32, node); /* redundant with the line prefix */
+    char message[LINE_MAX];
     snprintf(message, sizeof message, "%s", text);
-    char *at_name = strstr(message, name);
-    if (at_name != NULL) {
-        memmove(at_name, at_name + strlen(name), strlen(at_name + strlen(name)) + 1);
-    }
+    remove_node_field(message, node);
     add_line(t, time_us, node, message);
 }
 

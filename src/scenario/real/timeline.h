@@ -13,6 +13,7 @@ struct real_timeline;
 struct real_timeline *real_timeline_new(int64_t wall_ms);
 /* Accepts NULL. */
 void real_timeline_free(struct real_timeline *t);
+/* Sets a callback that receives each new line in the order of arrival. NULL disables it. */
 void real_timeline_set_live(struct real_timeline *t, void (*live)(void *ctx, const char *line),
                             void *ctx);
 

@@ -5,9 +5,15 @@
 #include "sim/fs/disk.h"
 
 enum { US_PER_MS = 1000 };
+/* The drift that leases tolerate with the default of the Raft option drift_permille. */
+enum { TOLERATED_DRIFT_PPM = 100 * 1000 };
+/* A clock must advance, and may run up to ten times as fast as it should. */
+enum { DRIFT_PPM_MIN = -999999, DRIFT_PPM_MAX = 9000000 };
 
 /* ---- links ----------------------------------------------------------------------------------- */
 
+/* Converts a mask of enum target_message to a mask with one bit for each enum sim_frame, whose
+ * values include those of enum raft_message_type. TARGET_OTHER selects all that the table omits. */
 static unsigned to_frame_mask(unsigned types)
 {
     static const struct {
@@ -54,10 +60,10 @@ void target_sim_delay(struct target *target, struct target_link link,
     const struct sim_net_late late = {
         .types = to_frame_mask(rule->types),
         .probability = rule->probability,
-        .latency = {.min_us = rule->min_us, .max_us = rule->max_us + 1},
+        .latency = {.min_us = rule->min_us, .max_us = rule->max_us + 1}, /* half-open */
     };
     if (late.types == SIM_FRAMES_ALL && late.probability >= 1) {
-        /* also delays connection setup */
+        /* A rule for every frame becomes the link's latency, which also delays connection setup. */
         sim_net_delay(net, link.from - 1, link.to - 1, late.latency);
     } else {
         sim_net_late(net, link.from - 1, link.to - 1, &late);
@@ -114,21 +120,21 @@ enum err target_sim_skew(struct target *target, uint32_t node, int64_t offset_ms
                          struct errmsg *errmsg)
 {
     struct target_sim *t = target_sim_of(target);
-    if (ppm <= -1000000 || ppm > 9000000) {
-        return err_format(errmsg, ERR_INVALID,
-                          "clock drift must be between -999999 and 9000000 ppm, got %d", ppm);
+    if (ppm < DRIFT_PPM_MIN || ppm > DRIFT_PPM_MAX) {
+        return err_format(errmsg, ERR_INVALID, "clock drift must be between %d and %d ppm, got %d",
+                          DRIFT_PPM_MIN, DRIFT_PPM_MAX, ppm);
     }
     struct sim_process *p = target_sim_process(t, node);
     struct sim_clock *clock = sim_process_clock(p);
     cluster_note(t->cluster, node - 1, "clocks stepped by %lld ms, drift set to %+d ppm",
                  (long long)offset_ms, ppm);
-    if (offset_ms > 0) { /* the boot clock is monotonic */
+    if (offset_ms > 0) { /* Only the wall clock can be stepped backward. */
         sim_clock_jump(clock, (uint64_t)offset_ms * US_PER_MS);
     }
     sim_clock_jump_wall(clock, offset_ms);
     sim_clock_set_rate(clock, ppm);
-    int32_t bound_ppm = 100 * 1000; /* matches the Raft drift_permille option */
-    if (offset_ms > 0 || ppm < -bound_ppm || ppm > bound_ppm) {
+    /* Leases are exclusive only while all monotonic clocks advance at nearly the same rate. */
+    if (offset_ms > 0 || ppm < -TOLERATED_DRIFT_PPM || ppm > TOLERATED_DRIFT_PPM) {
         safety_disable_lease_checks(cluster_safety(t->cluster));
     }
     sim_process_clock_changed(p);

@@ -14,10 +14,11 @@ struct http_servers *target_sim_http_servers(struct target *target)
     return cluster_http_servers(target_sim_of(target)->cluster);
 }
 
-/* A request to a node. Freed once both its completion callback and its timeout have fired. */
+/* A request to a node. Its timer is never canceled, so it is freed only once both its completion
+ * callback and its timeout have fired. */
 struct sim_http_request {
     struct target_sim *target;
-    uint64_t incarnation;
+    uint64_t incarnation; /* of the process that accepted the request */
     uint32_t node;
     uint64_t number;     /* script host request ID */
     struct buffer head;  /* status and headers of a streaming response */
@@ -59,7 +60,7 @@ static bool is_process_alive(const struct sim_http_request *pending)
     return sim_process_running(p) && sim_process_incarnations(p) == pending->incarnation;
 }
 
-/* Buffers a chunk and acknowledges it immediately. */
+/* The first chunk has the status and headers. Later ones are buffered and acknowledged at once. */
 static void on_chunk(void *ctx, struct bytes chunk)
 {
     struct sim_http_request *pending = ctx;
@@ -81,10 +82,12 @@ static void complete_stream(struct sim_http_request *pending, struct bytes resul
     ASSERT(e == ERR_OK);
     whole.body = buffer_bytes(&pending->body);
     write_http_reply(&out, &whole);
-    send_reply(pending, result.size == 0
-                            ? &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)}
-                            : &(struct node_reply){.err = ERR_UNREACHABLE,
-                                                   .message = "response was truncated"});
+    if (result.size == 0) {
+        send_reply(pending, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)});
+    } else {
+        send_reply(pending, &(struct node_reply){.err = ERR_UNREACHABLE,
+                                                 .message = "response was truncated"});
+    }
     buffer_close(&out);
 }
 
@@ -151,6 +154,7 @@ static void reply_unavailable(node_reply_fn reply, void *ctx)
     buffer_close(&out);
 }
 
+/* Returns false if the node is not running or the path cannot be decoded. No callback follows then. */
 static bool submit_request(struct sim_http_request *pending, const struct target_http *request,
                            const struct user *user)
 {
@@ -201,8 +205,7 @@ void target_sim_http(struct target *target, uint32_t node, const struct target_h
     }
     send_reply(pending,
                &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
-    pending->completed = pending->timer_fired = true;
-    free_if_done(pending);
+    free_request(pending);
 }
 
 void target_sim_http_close(struct target_sim *t)

@@ -19,13 +19,14 @@ struct stage_sim {
 /* A pending wait for a process to start or stop. */
 struct await {
     LIST_ENTRY(await) link;
-    uint32_t host;
-    bool start;
+    uint32_t host; /* 0-based, like all host indexes of the simulator: node - 1 */
+    bool start;    /* false for a stop */
     node_reply_fn reply;
     void *ctx;
 };
 
-/* A test entry, recorded when the first node applies it. */
+/* An entry from the control method "submit" or an initial log, recorded when the first node applies
+ * it. */
 struct applied_test_entry {
     raft_index index;
     struct slice command;
@@ -43,7 +44,7 @@ struct target_sim {
     struct applied_test_entry *test_entries;
     size_t test_entries_count, test_entries_capacity;
     struct script_app scripts[TARGET_SCRIPTS_MAX];
-    /* Script overrides; node i is at [i - 1]. */
+    /* The scripts with which a reload has replaced those above; node i is at [i - 1]. */
     struct script_app reloaded[TARGET_NODES_MAX][TARGET_SCRIPTS_MAX];
     struct buffer failure; /* formatted violation */
     uint32_t calls;        /* pending calls */

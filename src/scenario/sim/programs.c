@@ -8,6 +8,7 @@
 #include "scenario/sim/internal.h"
 #include "sim/sim_exec.h"
 #include "sim/sim_programs.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { US_PER_MS = 1000 };
@@ -17,7 +18,7 @@ static struct sim_program convert_program(const struct target_program *p)
     struct sim_program program = {
         .name = p->name,
         .host = p->node != 0 ? p->node - 1 : SIM_EVERY_HOST,
-        .run = {.min_us = p->run_min_us, .max_us = p->run_max_us + 1},
+        .run = {.min_us = p->run_min_us, .max_us = p->run_max_us + 1}, /* half-open */
         .forever = p->forever,
         .code = p->code,
         .output = p->output,
@@ -64,6 +65,7 @@ static void write_ms(struct buffer *out, const char *key, uint64_t time_us)
     write_f64(out, (double)time_us / (double)US_PER_MS);
 }
 
+/* Writes one field. status is an exit code or a negated signal number. */
 static void write_status(struct buffer *out, int status)
 {
     if (status >= 0) {
@@ -79,8 +81,9 @@ static void write_status(struct buffer *out, int status)
 /* Returns true if a later entry of the list has the name of the first one. */
 static bool is_overridden(char *const *env)
 {
+    const size_t prefix_size = strcspn(env[0], "=") + 1; /* "NAME=" */
     for (size_t i = 1; env[i] != NULL; i++) {
-        if (strncmp(env[i], env[0], strcspn(env[0], "=") + 1) == 0) {
+        if (strncmp(env[i], env[0], prefix_size) == 0) {
             return true;
         }
     }
@@ -117,8 +120,7 @@ static void write_environment(struct buffer *out, char *const *env)
 
 static void write_run(struct buffer *out, const struct sim_run *run)
 {
-    write_map(out, 8u + (run->token != 0 ? 1u : 0u) + (run->ended ? 2u : 0u) +
-                       (run->user != NULL ? 1u : 0u));
+    struct open_map map = map_begin(out);
     write_text(out, "node");
     write_u64(out, run->host + 1);
     write_text(out, "name");
@@ -144,6 +146,7 @@ static void write_run(struct buffer *out, const struct sim_run *run)
         write_ms(out, "ended_ms", run->ended_us);
         write_status(out, run->status);
     }
+    map_end(map);
 }
 
 void target_sim_programs(struct target *target, const struct run_filter *filter, struct buffer *out)

@@ -23,6 +23,8 @@ struct pending_reload {
     void *ctx;
 };
 
+/* Replies like the method "reload" (daemon/reload.h). Only scripts change in a simulation, so no
+ * setting requires a restart. */
 static void on_reloaded(void *ctx, enum err err, const char *message, struct bytes results)
 {
     struct pending_reload *pending = ctx;

@@ -1,5 +1,5 @@
 /* RPC calls to simulated nodes. Test-only queries inspect the node directly, so they take no
- * simulated time and have no side effects. */
+ * simulated time and have no side effects. target_vtable.control describes the test-only methods. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -79,6 +79,7 @@ static enum err control_state(struct control_call *call)
         write_u64(call->out, leader);
     }
     write_text(call->out, "ready");
+    /* A leader is ready once it has committed an entry of its own term. */
     write_bool(call->out, is_leader && raft_term_at(core, raft_commit_index(core)) == term);
     write_text(call->out, "commit_index");
     write_u64(call->out, raft_commit_index(core));
@@ -102,6 +103,7 @@ static enum err control_log(struct control_call *call)
     struct entry e;
     if (!node_log_entry(call->node, index, &cached_term, &body) ||
         entry_decode(body, &e) != ERR_OK) {
+        /* The term is known even if the entry is no longer cached. */
         write_map(call->out, 1);
         write_text(call->out, "term");
         write_u64(call->out, term);
@@ -183,7 +185,7 @@ static enum err control_applied(struct control_call *call)
     } else if (at < t->test_entries_count && t->test_entries[at].index == index) {
         write_bin(call->out, slice_bytes(t->test_entries[at].command));
     } else {
-        write_bool(call->out, true);
+        write_bool(call->out, true); /* applied, but not a test entry */
     }
     return call->params->err;
 }
@@ -197,8 +199,11 @@ void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const str
     struct target_sim *t = ctx;
     struct bytes command = node_test_entry_command(entry);
     size_t at = search_test_entry(t, pos.index);
-    if (command.data == NULL || at < t->test_entries_count) {
-        return; /* not a test entry, or already recorded from another node */
+    /* Entries are applied in order, so one that is not beyond the last record has been recorded from
+     * another node. */
+    const bool is_recorded = at < t->test_entries_count;
+    if (command.data == NULL || is_recorded) {
+        return;
     }
     ARRAY_MAKE_ROOM(t->test_entries, t->test_entries_count, t->test_entries_capacity, 64);
     t->test_entries[t->test_entries_count++] =
@@ -253,7 +258,7 @@ static void on_evaluated(void *ctx, enum err err, const char *message, struct by
     free(e);
 }
 
-/* "eval": [source, arguments...] */
+/* Runs the method "eval". params is at the first of `count` values: the source and its arguments. */
 static void evaluate(struct target_sim *t, struct sim_process *p, struct reader *params,
                      uint32_t count, node_reply_fn reply, void *ctx)
 {
@@ -319,6 +324,7 @@ static bool matches_filter(const struct sim_event *e, const struct target_events
            (filter->node == 0 || filter->node - 1 == e->host) && e->time_us >= filter->since_us;
 }
 
+/* Writes the event as one map with four common fields, followed by its own. */
 static void write_event(struct buffer *out, const struct sim_event *e)
 {
     struct reader r = reader_of(slice_bytes(e->fields));

@@ -106,7 +106,20 @@ static bool sim_paused(const struct target *t, uint32_t node)
 static bool is_wait_complete(const struct target_sim *t, const struct await *a)
 {
     const struct sim_process *p = cluster_host(t->cluster, a->host);
-    return a->start ? sim_process_running(p) || sim_process_down(p) : !sim_process_running(p);
+    if (a->start) { /* A process that is starting is neither running nor down. */
+        return sim_process_running(p) || sim_process_down(p);
+    }
+    return !sim_process_running(p);
+}
+
+static void reply_to_wait(const struct target_sim *t, const struct await *a)
+{
+    if (a->start && !sim_process_running(cluster_host(t->cluster, a->host))) {
+        const enum err err = t->start_errors[a->host];
+        send_reply(a->reply, a->ctx, err != ERR_OK ? err : ERR_IO, t->start_messages[a->host].text);
+    } else {
+        send_reply(a->reply, a->ctx, ERR_OK, NULL);
+    }
 }
 
 static void complete_waits(struct target_sim *t)
@@ -115,14 +128,9 @@ static void complete_waits(struct target_sim *t)
     while (a != NULL) {
         struct await *next = LIST_NEXT(a, link);
         if (is_wait_complete(t, a)) {
-            bool failed = a->start && !sim_process_running(cluster_host(t->cluster, a->host));
-            enum err err = failed ? ERR_IO : ERR_OK;
-            if (failed && t->start_errors[a->host] != ERR_OK) {
-                err = t->start_errors[a->host];
-            }
             LIST_REMOVE(a, link);
             t->stage->wake_driver = true;
-            send_reply(a->reply, a->ctx, err, failed ? t->start_messages[a->host].text : NULL);
+            reply_to_wait(t, a);
             free(a);
         }
         a = next;
@@ -169,7 +177,8 @@ static void sim_timeline(struct target *target, uint32_t lines_max, struct buffe
     cluster_timeline(target_sim_of(target)->cluster, lines_max, out);
 }
 
-/* A single node's clock can differ only from the test's. */
+/* Returns true if a hint about wall clocks may be relevant: the clocks of the nodes differ by more
+ * than rounding explains, or there is only one node, whose clock can still differ from the test's. */
 static bool can_clocks_differ(const struct target_sim *t)
 {
     const uint32_t count = cluster_nodes(t->cluster);
@@ -182,6 +191,7 @@ static bool can_clocks_differ(const struct target_sim *t)
     return count == 1;
 }
 
+/* reader is the location of a script line that has read the wall clock. */
 static void add_clock_hint(const struct target_sim *t, const char *reader, struct buffer *out)
 {
     struct stage *stage = &t->stage->stage;
@@ -194,6 +204,7 @@ static void add_clock_hint(const struct target_sim *t, const char *reader, struc
     buffer_add_format(out, "; c:set_wall(nil, unix_ms) sets the clocks of all nodes");
 }
 
+/* Returns the location of a loop over keys whose order depends on addresses, or NULL. */
 static const char *find_unordered_loop(const struct target_sim *t)
 {
     for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
@@ -352,6 +363,7 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.marks = o->marks;
     c.script_limits = o->script_limits;
     c.leases = true;
+    /* The maximums of the options are inclusive, whereas a struct sim_span is half-open. */
     c.net = (struct sim_net_rule){
         .latency = {.min_us = o->latency_min_us, .max_us = o->latency_max_us + 1},
         .loss = o->loss,
@@ -361,7 +373,7 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     };
     /* Per-frame loss, duplication and reordering require datagram mode. */
     c.datagrams = o->loss > 0 || o->duplicate > 0 || o->reorder > 0;
-    c.clients.clients = 0;
+    c.clients.clients = 0; /* The test itself is the only client. */
     struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
     ASSERT(kv.data != NULL);
     c.kv_source = (const char *)kv.data;
@@ -394,8 +406,10 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
             term = max_u64(term, log->terms[log->count - 1]);
         }
     }
-    enum err err = ERR_OK;
-    for (uint32_t i = 0; i < o->nodes && term > 0 && err == ERR_OK; i++) {
+    if (term == 0) { /* The test has specified no logs. */
+        return ERR_OK;
+    }
+    for (uint32_t i = 0; i < o->nodes; i++) {
         struct sim_fs *fs = sim_process_disk(cluster_host(t->cluster, i));
         const struct write_log w = {
             .fs = sim_fs_port(fs),
@@ -407,11 +421,14 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
             .count = o->logs[i].count,
             .term = term,
         };
-        err = write_log(&w, errmsg);
+        const enum err err = write_log(&w, errmsg);
         sim_fs_crash_process(fs); /* release open files and locks */
         sim_process_skip_startup_delay(cluster_host(t->cluster, i));
+        if (err != ERR_OK) {
+            return err;
+        }
     }
-    return err;
+    return ERR_OK;
 }
 
 static enum err sim_open(struct stage *stage, const struct target_options *options,
@@ -425,7 +442,8 @@ static enum err sim_open(struct stage *stage, const struct target_options *optio
     LIST_INIT(&t->awaits);
     LIST_INIT(&t->http_requests);
     LIST_INSERT_HEAD(&s->targets, t, link);
-    /* Give each cluster of a test a distinct seed. */
+    /* Give each cluster of a test a distinct seed. The large step (2^64 divided by the golden ratio)
+     * keeps it away from the seeds of other runs, which are consecutive. */
     const struct cluster_options c =
         make_cluster_options(t, options->seed + s->opened++ * UINT64_C(0x9e3779b97f4a7c15));
     t->cluster = cluster_new(&c);
@@ -453,6 +471,8 @@ static uint64_t sim_stage_now(const struct stage *stage)
     return ((const struct stage_sim *)stage)->now_us;
 }
 
+/* Returns the target with the earliest pending event and sets the time of that event, or returns
+ * NULL. */
 static struct target_sim *next_to_step(const struct stage_sim *s, uint64_t *time_us)
 {
     struct target_sim *next = NULL;
@@ -500,7 +520,7 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
         uint64_t due_us;
         struct target_sim *t = next_to_step(s, &due_us);
         if (t == NULL || due_us > until_us) {
-            if (until_us != UINT64_MAX) {
+            if (until_us != UINT64_MAX) { /* Without a deadline, time stops at the last event. */
                 now_us = until_us;
             }
             break;
