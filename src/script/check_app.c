@@ -19,6 +19,8 @@ struct dry_run {
 
 /* ---- stub ports ------------------------------------------------------------------------------ */
 
+/* No stub ever replies, so a main chunk blocks at its first request, which ends the dry run. */
+
 static uint64_t now_us(void *ctx)
 {
     const struct dry_run *r = ctx;
@@ -128,6 +130,7 @@ static const struct files_port no_files = {.submit = stub_files_submit};
 
 /* ---- main chunk ------------------------------------------------------------------------------ */
 
+/* Returns NULL once the main chunk has ended. */
 static struct task *main_task(struct app *app)
 {
     struct task *task;
@@ -139,12 +142,14 @@ static struct task *main_task(struct app *app)
     return NULL;
 }
 
+/* Runs the main chunk until it blocks, returns or fails, or for at most MAIN_US of virtual time. */
 static void run_main(struct dry_run *r, struct app *app)
 {
     uint64_t end_us = r->now_us + MAIN_US;
     task_unhold(main_task(app));
     while (app->state == APP_STARTING && r->now_us < end_us) {
         uint64_t next_us = script_host_run(app->host);
+        /* Time must advance even if work is ready, or the loop could never reach end_us. */
         r->now_us = next_us > r->now_us ? next_us : r->now_us + 1;
     }
 }
@@ -153,6 +158,7 @@ static void run_main(struct dry_run *r, struct app *app)
 static void format_location(const struct task *task, char *out, size_t size)
 {
     static const char shipped[] = "@moonkeeper/";
+    /* The task may have blocked inside a coroutine that it has resumed. */
     lua_State *L = task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L;
     lua_Debug at;
     for (int level = 0; lua_getstack(L, level, &at) != 0; level++) {
@@ -241,7 +247,7 @@ enum err script_check_app(const struct script_check *check, struct script_check_
         app_free(app);
     } else {
         buffer_add_format(&out->error, "%s", errmsg.text);
-        buffer_add(&out->paths, check->app.path, strlen(check->app.path) + 1);
+        buffer_add(&out->paths, check->app.path, strlen(check->app.path) + 1); /* with its NUL */
     }
     script_host_free(host);
     return e;

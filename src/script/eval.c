@@ -67,7 +67,7 @@ struct completion {
     struct task *task;
 };
 
-/* Runs under app_protect(). */
+/* Stores the task's results or error in the evaluation. Runs under app_protect(). */
 static int save_outcome(lua_State *L)
 {
     const struct completion *completion = lua_touserdata(L, 1);
@@ -153,7 +153,7 @@ static int push_arguments(lua_State *L, struct eval *e)
     return (int)count;
 }
 
-/* Runs under app_protect(). */
+/* Sets e->err, which is ERR_OK if the task has been spawned. Runs under app_protect(). */
 static int spawn_eval_task(lua_State *L)
 {
     struct eval *e = lua_touserdata(L, 1);
@@ -172,6 +172,8 @@ static int spawn_eval_task(lua_State *L)
     return 0;
 }
 
+/* Returns the target app, and loads the eval app on first use. On failure, sets e->err and returns
+ * NULL. */
 static struct app *resolve_app(struct script_host *host, struct eval *e)
 {
     struct app *app = app_find(host, e->app);
@@ -187,6 +189,7 @@ static struct app *resolve_app(struct script_host *host, struct eval *e)
     return app;
 }
 
+/* Takes ownership of e. on_eval_finished() completes it, unless it fails before its task exists. */
 static void start_eval(struct script_host *host, struct eval *e)
 {
     struct app *app = resolve_app(host, e);
@@ -195,7 +198,7 @@ static void start_eval(struct script_host *host, struct eval *e)
         return;
     }
     LIST_INSERT_HEAD(&host->evals, e, link);
-    e->err = ERR_TOO_LARGE; /* in case spawn_eval_task() raises */
+    e->err = ERR_TOO_LARGE; /* remains if spawn_eval_task() runs out of memory */
     app_protect(app, spawn_eval_task, e);
     if (e->err != ERR_OK) {
         LIST_REMOVE(e, link);

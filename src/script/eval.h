@@ -4,6 +4,7 @@
 
 #include "script/core/host.h"
 
+/* An owned copy of a struct script_eval, with its outcome. It is freed after the call of done. */
 struct eval {
     STAILQ_ENTRY(eval) waiting; /* in the inbox */
     LIST_ENTRY(eval) link;      /* in host->evals while running */
@@ -14,7 +15,7 @@ struct eval {
     void *ctx;
     enum err err;
     struct errmsg errmsg;
-    struct buffer results;
+    struct buffer results; /* MessagePack array; valid if err is ERR_OK */
 };
 
 /* Returns a heap-allocated copy of spec. [any thread] */

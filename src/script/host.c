@@ -28,10 +28,12 @@
 
 /* Limits on a single script_host_run() call. */
 enum { ROUNDS_MAX = 1000, RUN_US_MAX = 20000 };
+/* Shortest interval between updates of the status that other threads read. */
 enum { PUBLISH_US = 250000 };
 /* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
 enum { RELEASE_US = 2000000 };
-enum { RESUME_DELAY_US = 1000 }; /* in simulation */
+/* Simulated time between two runs while tasks remain ready; see next_run_us(). */
+enum { RESUME_DELAY_US = 1000 };
 
 /* ---- new, free ------------------------------------------------------------------------------- */
 
@@ -183,8 +185,9 @@ static int spawn_end_task(lua_State *L)
  * before it stops that work, so the two periods of an app are added. */
 static uint64_t requested_shutdown_us(const struct script_host *host)
 {
-    const struct app *app = host->manager != NULL ? host->manager->app : NULL;
-    uint64_t longest_us = app != NULL ? app->shutdown_hook_us : 0;
+    const struct app *manager_app = host->manager != NULL ? host->manager->app : NULL;
+    uint64_t longest_us = manager_app != NULL ? manager_app->shutdown_hook_us : 0;
+    const struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         longest_us = max_u64(longest_us, app->shutdown_hook_us + app->grace_us);
     }
@@ -196,7 +199,9 @@ static uint64_t requested_shutdown_us(const struct script_host *host)
  * keep electing each other. */
 static void update_shutdown_deadline(struct script_host *host)
 {
-    /* An extension that is no longer needed ends after RELEASE_US. */
+    /* The deadline is the latest of three times. The first is the previous deadline, limited so that
+     * an extension that is no longer needed ends after RELEASE_US. The others are the planned end and
+     * the end of the last demotion. */
     uint64_t until_us =
         min_u64(script_host_shutdown_deadline_us(host), host_now_us(host) + RELEASE_US);
     until_us = max_u64(until_us, host->planned_end_us);
@@ -235,8 +240,9 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     }
 }
 
-/* A leader's hooks must be able to demote its host. The app manager saves the events and leases that
- * other apps submit while they stop. */
+/* A shutdown waits for more than the shutdown hooks. It waits for election hooks, because a leader
+ * must be able to demote its host. It also waits for the app manager's internal hooks, which save the
+ * events and leases that other apps submit while they stop. */
 static bool is_awaited_by_shutdown(const struct hook *hook)
 {
     if (strcmp(hook->event, "shutdown") == 0 || hook->events.group == GROUP_ELECTION) {
@@ -246,7 +252,7 @@ static bool is_awaited_by_shutdown(const struct hook *hook)
            strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0;
 }
 
-static bool shutdown_hooks_done(const struct script_host *host)
+static bool is_shutdown_work_done(const struct script_host *host)
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
@@ -347,31 +353,36 @@ static bool has_work(const struct script_host *host)
     return !TAILQ_EMPTY(&host->ready_apps) || !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
 }
 
+/* Alternates between firing timers and running the ready tasks, until no work remains or the run has
+ * reached one of its limits. Preemption is started only if a task runs. */
 static void run_rounds(struct script_host *host)
 {
     uint64_t began_us = host_now_us(host);
-    bool ticking = false;
+    bool has_run_tasks = false;
     for (int rounds = 0; rounds < ROUNDS_MAX; rounds++) {
         uint64_t now_us = host_now_us(host);
         deadlines_fire(&host->deadlines, now_us);
         reload_step(host);
         start_due_hooks(host);
         feed_release(host);
-        if (!has_work(host) || now_us - began_us > RUN_US_MAX || host_should_charge_cpu(host)) {
+        const bool is_out_of_time = now_us - began_us > RUN_US_MAX || host_should_charge_cpu(host);
+        if (!has_work(host) || is_out_of_time) {
             break;
         }
-        if (!ticking) {
+        if (!has_run_tasks) {
             preempt_start(host);
-            ticking = true;
+            has_run_tasks = true;
         }
         run_queue_run_round(host);
     }
-    if (ticking) {
+    if (has_run_tasks) {
         preempt_stop(host);
         host->unpublished = true;
     }
 }
 
+/* Updates the statistics for other threads, and also the status if it is due. Checks each app for
+ * memory pressure, and calls options.loaded the first time that no app is starting. */
 static void publish(struct script_host *host)
 {
     struct script_stats stats = host->stats;
@@ -398,7 +409,8 @@ static void publish(struct script_host *host)
     if (has_just_loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
         status_publish(host);
     }
-    host->unpublished |= has_pressure; /* This schedules the next update. */
+    /* An idle host with unpublished changes runs again, and then notices if the pressure has ended. */
+    host->unpublished |= has_pressure;
     if (has_just_loaded) {
         host->loaded = true;
         if (host->options.loaded != NULL) {
@@ -407,8 +419,9 @@ static void publish(struct script_host *host)
     }
 }
 
-/* Returns the time of the next run. */
-static uint64_t next_run(struct script_host *host)
+/* Returns the time of the next run. In simulation, first converts the CPU time that tasks have spent
+ * into a period in which the host is busy and does not run. */
+static uint64_t next_run_us(struct script_host *host)
 {
     uint64_t now_us = host_now_us(host);
     if (host_should_charge_cpu(host)) {
@@ -425,8 +438,8 @@ static uint64_t next_run(struct script_host *host)
     if (host->busy_until_us > now_us) {
         return host->busy_until_us;
     }
-    /* Advance simulated time. Otherwise, tasks that keep waking each other would freeze the
-     * clock. With free_cpu_us, that happens when they have used it up. */
+    /* Tasks that keep waking each other would freeze the simulated clock unless it advances between
+     * runs. With free_cpu_us, it advances only when they have used up that allowance. */
     bool must_advance = is_simulated_time(host) && host->options.free_cpu_us == 0;
     return must_advance ? now_us + RESUME_DELAY_US : now_us;
 }
@@ -436,6 +449,7 @@ uint64_t script_host_run(struct script_host *host)
     if (host_now_us(host) < host->busy_until_us) {
         return host->busy_until_us;
     }
+    /* Each simulated instant has its own allowance of free CPU time. */
     if (host->options.free_cpu_us > 0 && host_now_us(host) != host->spent_at_us) {
         host->spent_at_us = host_now_us(host);
         host->spent_us = 0;
@@ -444,14 +458,14 @@ uint64_t script_host_run(struct script_host *host)
     drain_inbox(host);
     host->charged_until_us = host_now_us(host) + host->spent_us;
     run_rounds(host);
-    if (host->shutting_down && shutdown_hooks_done(host)) {
+    if (host->shutting_down && is_shutdown_work_done(host)) {
         atomic_store(&host->shutdown_finished, true);
     } else if (host->shutting_down) {
         update_shutdown_deadline(host);
     }
     publish(host);
     atomic_store_explicit(&host->current_run, 0, memory_order_relaxed);
-    return next_run(host);
+    return next_run_us(host);
 }
 
 /* ---- readers on other threads ---------------------------------------------------------------- */

@@ -1,6 +1,6 @@
 /* The producers' side of the inbox: the functions of script.h through which any thread posts to it.
- * core/inbox.h defines the inbox and the host's side. These functions are in the last layer because
- * they build the items of the other layers. */
+ * core/inbox.h defines the inbox and the host's side. These functions are not part of core/, because
+ * they build items of the modules that depend on it, such as evaluations and HTTP requests. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -9,7 +9,8 @@
 #include "script/hooks/states.h"
 #include "script/http/serve.h"
 
-/* Entries that no hook wants wake the host only this often, so that its cursors release the log. */
+/* The cursors of commit hooks must also pass the entries that no hook wants, or they would keep the
+ * log from being compacted. The host is woken for that purpose once per this many entries. */
 enum { SKIPPED_PER_WAKE = 4096 };
 
 /* Unlocks the inbox and wakes the host unless a wakeup is already pending. */
@@ -23,14 +24,10 @@ static void unlock_and_wake(struct inbox *box)
     }
 }
 
-/* Evicts the queued state event that this event supersedes. Returns false if the event cannot be
- * coalesced. The inbox must be locked. */
-static bool evict_superseded(struct script_host *host, const struct script_event *event)
+/* Evicts the oldest queued event that a state event supersedes, if any. The inbox must be locked. */
+static void evict_superseded(struct script_host *host, const struct script_event *event)
 {
     struct inbox *box = &host->inbox;
-    if (event_state_of(event->name) == STATE_NONE) {
-        return false;
-    }
     struct event_item *item;
     STAILQ_FOREACH (item, &box->events, link) {
         if (states_can_evict(host, event, item->event)) {
@@ -38,16 +35,32 @@ static bool evict_superseded(struct script_host *host, const struct script_event
             box->events_count--;
             script_event_free(item->event);
             free(item);
-            break;
+            return;
         }
     }
+}
+
+/* Returns false if the event must be dropped. A state event is never dropped. It exceeds the limit
+ * only if it supersedes nothing, so the excess is at most two events for each state: a demotion and
+ * one other. The inbox must be locked. */
+static bool make_room_for_event(struct script_host *host, const struct script_event *event)
+{
+    if (host->inbox.events_count < host->inbox.events_max) {
+        return true;
+    }
+    if (event_state_of(event->name) == STATE_NONE) {
+        return false;
+    }
+    evict_superseded(host, event);
     return true;
 }
 
 /* Reserves space for the payload of a call. The inbox must be locked. */
 static bool reserve_message(struct inbox *box, size_t size_bytes)
 {
-    if (box->messages_count >= box->events_max / 2 ||
+    /* Calls have a queue of their own but no setting, so their limit scales with that of events. */
+    const uint32_t messages_max = box->events_max / 2;
+    if (box->messages_count >= messages_max ||
         box->messages_bytes + size_bytes > MESSAGES_BYTES_MAX) {
         return false;
     }
@@ -74,7 +87,7 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (box->events_count >= box->events_max && !evict_superseded(host, event_take)) {
+    if (!make_room_for_event(host, event_take)) {
         box->events_dropped++;
         script_event_free(event_take);
     } else {
@@ -124,25 +137,34 @@ static bool has_filters(const struct inbox *box)
     return box->filters.accepts_all || box->filters.count > 0;
 }
 
+/* Queues an entry. If the queue is full, only records that the entry is missing, and the hooks then
+ * read it from the log. The inbox must be locked. */
+static void queue_commit(struct inbox *box, const struct script_commit *commit)
+{
+    if (box->commits_count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
+        box->commits_floor = commit->index;
+        return;
+    }
+    struct commit_item *item = commit_item_new(commit);
+    STAILQ_INSERT_TAIL(&box->commits, item, link);
+    box->commits_count++;
+    box->commits_bytes += commit->entry.size;
+}
+
 void script_host_commit(struct script_host *host, const struct script_commit *commit)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
     box->commits_last = commit->index;
-    if (!commit_filters_accept(&box->filters, slice_bytes(commit->entry))) {
-        if (commit->index % SKIPPED_PER_WAKE != 0) {
-            pthread_mutex_unlock(&box->lock);
-            return;
-        }
-    } else if (box->commits_count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
-        box->commits_floor = commit->index;
-    } else {
-        struct commit_item *item = commit_item_new(commit);
-        STAILQ_INSERT_TAIL(&box->commits, item, link);
-        box->commits_count++;
-        box->commits_bytes += commit->entry.size;
+    const bool is_wanted = commit_filters_accept(&box->filters, slice_bytes(commit->entry));
+    if (is_wanted) {
+        queue_commit(box, commit);
     }
-    unlock_and_wake(box);
+    if (is_wanted || commit->index % SKIPPED_PER_WAKE == 0) {
+        unlock_and_wake(box);
+    } else {
+        pthread_mutex_unlock(&box->lock);
+    }
 }
 
 void script_host_skip_commits(struct script_host *host, uint64_t index)
@@ -171,15 +193,22 @@ static void extend_process_deadlines(struct script_host *host, const struct scri
     port->lease(port->ctx, view->token, until_us > margin_us ? until_us - margin_us : 0);
 }
 
+/* The view changes with every commit, so most changes wait for the host's next run. That includes a
+ * longer lease, which the host finds when its lease timer fires. After a shorter lease, that timer
+ * would fire too late. */
+static bool is_urgent_change(const struct script_view *old, const struct script_view *view)
+{
+    return view->role != old->role || view->term != old->term ||
+           view->leader_ready != old->leader_ready || view->token != old->token ||
+           view->is_catching_up != old->is_catching_up ||
+           view->lease_until_us < old->lease_until_us;
+}
+
 void script_host_set_view(struct script_host *host, const struct script_view *view)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    const struct script_view *old = &box->view;
-    bool wake = view->role != old->role || view->term != old->term ||
-                view->leader_ready != old->leader_ready || view->token != old->token ||
-                view->is_catching_up != old->is_catching_up ||
-                view->lease_until_us < old->lease_until_us;
+    const bool wake = is_urgent_change(&box->view, view);
     script_view_copy(&box->view, view);
     box->flags |= INBOX_VIEW;
     if (wake) {

@@ -120,13 +120,13 @@ struct script_node {
     bool is_root;                /* The process runs as root. */
 };
 
-/* Entries that a commit hook has passed. */
+/* A range of log entries that a commit hook has handled or skipped. */
 struct script_delivery {
     const char *name; /* hook name */
     const struct commit_filter *filter;
     uint64_t cursor;      /* changes whenever the hook subscribes */
     uint64_t first, last; /* inclusive log indexes */
-    bool is_gap;
+    bool is_gap;          /* the entries were no longer available */
 };
 
 /* Optional callbacks for the simulator. Except for accepts_reply, they run inside script_host_run()
@@ -219,7 +219,7 @@ enum script_app_kind {
 /* Labels a version of a deployed app in the status. */
 struct script_version {
     uint64_t number;
-    char hash[17];
+    char hash[17];  /* 16 hexadecimal digits */
     uint64_t index; /* New commit hooks start after this entry, or at the present if it is 0. */
 };
 
@@ -299,9 +299,8 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
 
 /* Checks a script's syntax without a host. Errors: see script_host_load(). */
 enum err script_check(const char *path, struct errmsg *errmsg);
-/* Checks whether an app accepts its configuration. The main chunk runs without a node until it
- * first blocks. There are no side effects: cluster, process, network and file requests are
- * ignored, logs are dropped, and hooks, tasks and timers never run. */
+
+/* The arguments of script_check_app(). */
 struct script_check {
     struct script_app app;
     struct script_node node;
@@ -328,7 +327,10 @@ struct script_check_result {
 };
 /* Must be called after every script_check_app(). */
 void script_check_result_close(struct script_check_result *result);
-/* Errors: same as script_host_load(), plus INVALID if the main chunk raised an error. */
+/* Checks whether an app accepts its configuration. The main chunk runs without a node until it
+ * first blocks. There are no side effects: cluster, process, network and file requests are
+ * ignored, logs are dropped, and hooks, tasks and timers never run.
+ * Errors: same as script_host_load(), plus INVALID if the main chunk raised an error. */
 enum err script_check_app(const struct script_check *check, struct script_check_result *out);
 /* Derives the default app name: "worker" from "scripts/worker.lua", "cron" from "bundled:cron".
  * Invalid characters become '_'. */
@@ -392,8 +394,9 @@ struct script_event *script_event_new(const char *name);
 /* Accepts NULL. [any thread] */
 void script_event_free(struct script_event *event);
 
-/* Queues an event and takes ownership of it. If the queue is full, a state event replaces a queued
- * event that it supersedes. Other events are dropped and counted. [any thread] */
+/* Queues an event and takes ownership of it. If the queue is full, a state event is still queued, in
+ * place of an event that it supersedes if there is one. Other events are dropped and counted.
+ * [any thread] */
 void script_host_post(struct script_host *host, struct script_event *event_take);
 
 /* Replies to a request and takes ownership of result (MessagePack; empty means nil). A NULL message
@@ -517,7 +520,7 @@ void script_host_resume_leader_work(struct script_host *host);
  * from now. [any thread] */
 void script_host_hurry_leader_work(struct script_host *host);
 enum { SCRIPT_URGENT_GRACE_US = 2000000 };
-/* [any thread] */
+/* Returns true until all leader-only work has ended. [any thread] */
 bool script_host_has_leader_work(const struct script_host *host);
 /* Returns the longest grace period that a running app has requested for any work. [any thread] */
 uint64_t script_host_grace_us(const struct script_host *host);

@@ -20,9 +20,9 @@ enum { MEMORY_SHARE = 4 };
 /* A cursor over a reply of the `changes` method. */
 struct batch {
     struct slice reply;
-    struct reader unread;
+    struct reader unread; /* the changes after the current one; borrows from reply */
     uint32_t unread_count;
-    struct bytes current;
+    struct bytes current; /* the change that Batch:next() has last returned, still encoded */
 };
 
 /* Batch:next() -> log index of the next change, or nil. Stack: [-0, +0 or +1]. */
@@ -95,12 +95,13 @@ static int batch_close(lua_State *L)
     return 0;
 }
 
+/* Continuation of core_changes(). Moves the task's reply into a new batch. */
 static int changes_received(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     struct task *task = thread_app(L)->host->current;
-    task_wake_reason(L);
+    task_wake_reason(L); /* raises an error if the task was canceled */
     if (task->reply_err != ERR_OK) {
         return report_fail_reply(L, task->reply_err, task->reply_message);
     }
@@ -111,7 +112,7 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
     task->reply = (struct slice){0};
     struct bytes reply = slice_bytes(b->reply);
     uint64_t next = view_u64(reply, "next");
-    const bool is_compacted = next == 0;
+    const bool is_compacted = next == 0; /* The reply then has "compacted" instead. */
     if (!is_compacted) {
         b->unread = reader_of(view_get(reply, "changes"));
         b->unread_count = read_array(&b->unread);
@@ -131,7 +132,8 @@ static struct bytes opt_bytes(lua_State *L, int index)
 
 /* changes(prefix, from, wait_ms, [first_key], [end_key], [last], [batch_bytes]) -> Batch, next index, compacted | nil, err.
  * The caller closes the batch. If compacted is true, the changes before the next index are lost. A nil prefix selects the
- * prefixes that were passed to watch_prefix(). Stack: [-0, +2 or +3]. */
+ * prefixes that were passed to watch_prefix(). first_key and end_key narrow the prefix; for last and
+ * batch_bytes, see struct kv_history_query. Stack: [-0, +2 or +3]. */
 static int core_changes(lua_State *L)
 {
     const struct bytes prefix = opt_bytes(L, 1), first_key = opt_bytes(L, 4),

@@ -41,6 +41,7 @@ static int core_members(lua_State *L)
             lua_setfield(L, -2, "http");
         }
         set_flag(L, "voter", peer->voter);
+        /* Scripts see the leader's opinion, not the state of this node's connection. */
         set_flag(L, "online", peer->reachable);
         set_flag(L, "is_leader", strcmp(peer->id, view.leader_id) == 0);
         set_flag(L, "is_self", strcmp(peer->id, host->node_id) == 0);
@@ -61,8 +62,8 @@ static const char *check_name(lua_State *L, int index, size_t size_max)
     return name;
 }
 
-/* Encodes the request parameters [id, topic, payload, ms?]. Errors: TOO_LARGE. Raises:
- * unserializable payload. */
+/* Encodes the arguments of cluster_call() as the request parameters [id, topic, payload, ms?].
+ * Errors: those of value_encode() for the payload. Raises: other invalid arguments. */
 static enum err write_message(lua_State *L, struct buffer *params, struct errmsg *errmsg)
 {
     const char *id = check_name(L, 1, SCRIPT_NAME_MAX);
@@ -95,6 +96,7 @@ static int core_cluster_call(lua_State *L)
         return request_wait(L, "cluster_call", &params);
     }
     buffer_close(&params);
+    /* A payload can be too large by chance, but one that cannot be encoded is a programming error. */
     return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
                                 : luaL_error(L, "%s", errmsg.text);
 }

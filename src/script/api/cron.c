@@ -20,6 +20,8 @@ struct schedule {
 };
 enum { SCHEDULE_UV_ZONE = 1, SCHEDULE_UV_SPEC, SCHEDULE_UV_COUNT = 2 };
 
+/* Loads a time zone. On success, its userdata is on top of the stack, possibly above a temporary
+ * buffer. Stack: [-0, +0 to +2]. */
 static enum err read_zone(lua_State *L, const char *name, struct errmsg *errmsg)
 {
     const struct zones_port *port = thread_app(L)->host->options.zones;
@@ -55,6 +57,7 @@ static enum err push_zone(lua_State *L, const char *name, struct errmsg *errmsg)
         lua_pushvalue(L, -1);
         lua_setfield(L, zones, name);
     }
+    /* Keep only the top value, in place of the cache. After a failure, it is meaningless. */
     lua_replace(L, zones);
     lua_settop(L, zones);
     return e;
@@ -63,6 +66,7 @@ static enum err push_zone(lua_State *L, const char *name, struct errmsg *errmsg)
 /* schedule(spec, zone) -> Schedule | nil, err */
 static int core_schedule(lua_State *L)
 {
+    enum { SCHEDULE_INDEX = 3 }; /* The new userdata follows the two arguments. */
     if (lua_type(L, 1) != LUA_TSTRING) {
         return report_usage_error(L, "cron expression must be a string, such as \"30 2 * * *\"");
     }
@@ -80,9 +84,9 @@ static int core_schedule(lua_State *L)
         return report_fail(L, e, errmsg.text);
     }
     schedule->zone = lua_touserdata(L, -1);
-    lua_setiuservalue(L, 3, SCHEDULE_UV_ZONE);
+    lua_setiuservalue(L, SCHEDULE_INDEX, SCHEDULE_UV_ZONE);
     lua_pushvalue(L, 1);
-    lua_setiuservalue(L, 3, SCHEDULE_UV_SPEC);
+    lua_setiuservalue(L, SCHEDULE_INDEX, SCHEDULE_UV_SPEC);
     return 1;
 }
 

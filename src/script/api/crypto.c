@@ -11,15 +11,17 @@
 #include "script/core/thread.h"
 #include "script/tasks/preempt.h"
 
-/* A step takes about 0.3 ms on a CPU without SHA instructions. */
-enum { STEP_BYTES = 64 << 10, KEY_BYTES_MAX = 64 << 10, RANDOM_BYTES_MAX = 64 << 10 };
-enum { STEP_ROUNDS = 128 };
-/* Costs in simulation. */
+/* A digest is computed in steps, between which the task can be preempted. A step processes at most
+ * this many input bytes and PBKDF2 rounds, and takes about 0.3 ms on a CPU without SHA instructions. */
+enum { STEP_BYTES = 64 << 10, STEP_ROUNDS = 128 };
+/* Limits on the inputs that are not divided into steps. */
+enum { KEY_BYTES_MAX = 64 << 10, RANDOM_BYTES_MAX = 64 << 10 };
+/* Costs in simulation, where CPU time is measured in Lua instructions. */
 enum { CALL_INSTRUCTIONS = 100, BYTES_PER_INSTRUCTION = 4 };
 
 #define DIGESTER "moonkeeper.digester"
 
-/* A computation in progress. Exactly one context exists until the last step. */
+/* A computation in progress. Exactly one of hash and mac is set until the last step. */
 struct digester {
     EVP_MD_CTX *hash;
     EVP_MAC_CTX *mac;
@@ -117,7 +119,7 @@ static size_t finish_round(struct digester *d)
     return size;
 }
 
-/* Pushes the result unless more rounds remain. Stack: [-0, +0 or +1]. Raises: OpenSSL errors. */
+/* Runs up to STEP_ROUNDS rounds, and pushes the result unless more remain. Stack: [-0, +0 or +1]. Raises: OpenSSL errors. */
 static int push_digest(lua_State *L, struct digester *d)
 {
     for (int i = 0; i < STEP_ROUNDS; i++) {
@@ -127,7 +129,8 @@ static int push_digest(lua_State *L, struct digester *d)
         }
         if (d->rounds <= 0) {
             lua_pushlstring(L, (const char *)d->sum, size);
-            digester_close(d); /* The collector does not know the size of the contexts. */
+            /* The collector does not know the size of the contexts, and would let them pile up. */
+            digester_close(d);
             return 1;
         }
     }

@@ -18,6 +18,8 @@
 #define PROCESS_TYPE "moonkeeper.process"
 
 enum { ARGUMENTS_MAX = 4096, DATA_BYTES_MAX = 8 << 20 };
+/* Keeps the conversion of stop_ms to microseconds from overflowing. */
+#define STOP_MS_LIMIT 1e12
 
 static const struct process_port *get_process_port(lua_State *L)
 {
@@ -34,7 +36,7 @@ static uint64_t check_process(lua_State *L)
 /* C array of Lua-owned strings, anchored in a table on the stack. */
 struct strings {
     const char **items;
-    int anchor;
+    int anchor; /* stack index of that table */
     lua_Integer count;
     lua_Integer capacity;
 };
@@ -73,7 +75,8 @@ static void check_usage(lua_State *L, bool condition, const char *format, ...)
     report_usage_error(L, message);
 }
 
-/* Checks that the value is a string with no embedded NUL bytes. Stack: [-0, +0]. */
+/* Checks that the value is a string with no embedded NUL bytes. A number is converted to a string in
+ * place. Stack: [-0, +0]. */
 static void check_text(lua_State *L, int index, const char *what)
 {
     if (lua_type(L, index) == LUA_TNUMBER) {
@@ -112,6 +115,7 @@ static size_t strings_count(const char *const *strings)
     return count;
 }
 
+/* Appends the MOONKEEPER_* variables and the host's own environment. Stack: [-0, +0]. */
 static void add_builtin_variables(lua_State *L, const struct task *task, struct strings *s)
 {
     struct script_host *host = thread_app(L)->host;
@@ -164,7 +168,9 @@ static struct strings push_env(lua_State *L, const struct task *task, int index)
     if (!given) {
         return s;
     }
+    /* Of two variables with the same name, the later one takes effect. */
     for (lua_pushnil(L); lua_next(L, index) != 0 && s.count < s.capacity;) {
+        /* check_text() would convert a numeric key in place, which breaks lua_next(). */
         check_usage(L, lua_type(L, -2) == LUA_TSTRING, "env names must be strings");
         check_text(L, -2, "env name");
         check_text(L, -1, "env value");
@@ -210,6 +216,8 @@ static int check_signal(lua_State *L, int index)
 
 /* ---- start ----------------------------------------------------------------------------------- */
 
+/* The functions in this section read the options of process_start() from stack index 2. */
+
 static bool get_bool_option(lua_State *L, const char *name)
 {
     lua_getfield(L, 2, name);
@@ -252,12 +260,12 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
         stalls_note_timeout(task, task->waiting_since_us);
     }
     int results = request_result(L);
-    if (results == 2) {
+    if (results == 2) { /* nil, err */
         process_fail(task->app->host, *id, has_timed_out ? ERR_TIMEOUT : task->reply_err);
         return 2;
     }
     lua_pushvalue(L, 3);
-    lua_insert(L, -2);
+    lua_insert(L, -2); /* The handle precedes the PID. */
     lua_pushboolean(L, get_process_owner(task) != NULL);
     return 3;
 }
@@ -279,7 +287,7 @@ static void read_stop_options(lua_State *L, struct process_spec *spec)
     spec->stop_signal = check_signal(L, -1);
     lua_getfield(L, 2, "stop_ms");
     lua_Number ms = luaL_checknumber(L, -1);
-    spec->stop_us = ms > 0 && ms < 1e12 ? (uint64_t)(ms * 1000) : 0;
+    spec->stop_us = ms > 0 && ms < STOP_MS_LIMIT ? (uint64_t)(ms * 1000) : 0;
     lua_pop(L, 2);
 }
 
@@ -327,33 +335,35 @@ static void format_label(lua_State *L, int index, char out[PROCESS_LABEL_BYTES])
 }
 
 /* Reads the optional table `cleanup`: {timeout_ms, position, secret, description, token?}. The token
- * marks a command of leader-only work. Stack: [-0, +0]. */
+ * marks a command of leader-only work. Also starts to track failed cleanup commands. Stack: [-0, +0]. */
 static void read_cleanup(lua_State *L, struct process_spec *spec)
 {
     struct process_cleanup *out = &spec->cleanup;
-    if (lua_getfield(L, 2, "cleanup") == LUA_TTABLE) {
-        lua_getfield(L, -1, "timeout_ms");
-        lua_getfield(L, -2, "position");
-        lua_getfield(L, -3, "secret");
-        size_t size;
-        const char *secret = luaL_checklstring(L, -1, &size);
-        check_usage(L, size == sizeof out->secret, "secret must have %d bytes",
-                    (int)sizeof out->secret);
-        memcpy(out->secret, secret, size);
-        out->timeout_us = (uint64_t)luaL_checkinteger(L, -3) * 1000;
-        out->position = (uint32_t)luaL_checkinteger(L, -2);
-        check_usage(L, out->position < PROCESS_CLEANUPS_MAX,
-                    "cannot defer more than %d commands under one lease", PROCESS_CLEANUPS_MAX);
-        if (lua_getfield(L, -4, "token") != LUA_TNIL) {
-            spec->token = (uint64_t)luaL_checkinteger(L, -1);
-            out->group = lead_cleanup_group(thread_app(L));
-        }
-        lua_getfield(L, -5, "description");
-        format_label(L, -1, out->label);
-        lua_pop(L, 5);
-        cleanup_problems_track(thread_app(L)->host);
+    if (lua_getfield(L, 2, "cleanup") != LUA_TTABLE) {
+        lua_pop(L, 1);
+        return;
     }
-    lua_pop(L, 1);
+    const int table = lua_gettop(L);
+    lua_getfield(L, table, "timeout_ms");
+    lua_getfield(L, table, "position");
+    lua_getfield(L, table, "secret");
+    size_t size;
+    const char *secret = luaL_checklstring(L, -1, &size);
+    check_usage(L, size == sizeof out->secret, "secret must have %d bytes",
+                (int)sizeof out->secret);
+    memcpy(out->secret, secret, size);
+    out->timeout_us = (uint64_t)luaL_checkinteger(L, -3) * 1000;
+    out->position = (uint32_t)luaL_checkinteger(L, -2);
+    check_usage(L, out->position < PROCESS_CLEANUPS_MAX,
+                "cannot defer more than %d commands under one lease", PROCESS_CLEANUPS_MAX);
+    if (lua_getfield(L, table, "token") != LUA_TNIL) {
+        spec->token = (uint64_t)luaL_checkinteger(L, -1);
+        out->group = lead_cleanup_group(thread_app(L));
+    }
+    lua_getfield(L, table, "description");
+    format_label(L, -1, out->label);
+    lua_settop(L, table - 1);
+    cleanup_problems_track(thread_app(L)->host);
 }
 
 /* Returns the account name at index, which becomes part of a path. Stack: [-0, +0]. */
@@ -415,6 +425,7 @@ static int core_process_is_running(lua_State *L)
     return 1;
 }
 
+/* Describes the start for the report of a call that blocks. */
 static void set_label(const struct app *app, struct process_spec *spec)
 {
     request_add_to_label(app, "", spec->argv[0], &spec->label);
@@ -500,7 +511,7 @@ static int core_process_start(lua_State *L)
     }
     api_lead_require(L, task);
     uint64_t *id = lua_newuserdatauv(L, sizeof *id, 0);
-    *id = 0;
+    *id = 0; /* The finalizer has no process to release until the start is certain. */
     luaL_setmetatable(L, PROCESS_TYPE);
     struct process_spec spec = push_spec(L, task);
     lua_getfield(L, 2, "start_ms");
@@ -569,6 +580,7 @@ static int core_process_write(lua_State *L)
     return request_await(L, UINT64_MAX, on_reply);
 }
 
+/* Continuation of core_process_wait(). The reply is [status, name of a leftover process or ""]. */
 static int on_exited(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -577,10 +589,12 @@ static int on_exited(lua_State *L, int status, lua_KContext ctx)
     if (results != 1) {
         return results;
     }
-    lua_geti(L, -1, 1);
+    const int reply = lua_gettop(L);
+    lua_geti(L, reply, 1);
     process_mark_exited(thread_app(L)->host, check_process(L), (int)lua_tointeger(L, -1));
-    lua_geti(L, -2, 2);
-    if (lua_rawlen(L, -1) > 0) {
+    lua_geti(L, reply, 2);
+    const bool has_leftover = lua_rawlen(L, -1) > 0;
+    if (has_leftover) {
         return 2;
     }
     lua_pop(L, 1);
@@ -627,6 +641,7 @@ static int core_process_set_deadline(lua_State *L)
 {
     uint64_t id = check_process(L);
     lua_Integer until_ms = luaL_checkinteger(L, 2);
+    /* 0 would mean no deadline, so a time that has passed becomes 1. */
     get_process_port(L)->hold(get_process_port(L)->ctx, id,
                               until_ms > 0 ? (uint64_t)until_ms * 1000 : 1);
     return 0;

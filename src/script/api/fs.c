@@ -24,8 +24,8 @@ static const struct files_port *get_files_port(lua_State *L)
 
 static bool is_valid_component(const char *part, size_t size)
 {
-    return size > 0 && !(size == 1 && part[0] == '.') &&
-           !(size == 2 && part[0] == '.' && part[1] == '.');
+    const struct bytes name = bytes_of(part, size);
+    return size > 0 && !bytes_is(name, ".") && !bytes_is(name, "..");
 }
 
 /* Validates a relative or absolute file path. */
@@ -36,7 +36,8 @@ static const char *check_path(lua_State *L, int index)
     luaL_argcheck(L, size <= FILES_PATH_MAX && strlen(path) == size, index,
                   lua_pushfstring(L, "path must be 1 to %d bytes long and contain no NUL bytes",
                                   FILES_PATH_MAX));
-    for (const char *part = path[0] == '/' ? path + 1 : path;;) {
+    const char *part = path[0] == '/' ? path + 1 : path;
+    for (;;) {
         size_t part_size = strcspn(part, "/");
         luaL_argcheck(L, is_valid_component(part, part_size), index,
                       "path must not contain empty, '.' or '..' components");
@@ -71,8 +72,9 @@ static int on_result(lua_State *L, int status, lua_KContext ctx)
     return request_result(L);
 }
 
-/* Starts an operation and waits for its reply. The caller has set request->app. `owner` is the app
- * that is reported if the operation blocks. */
+/* Starts an operation and waits for its reply. The caller has set request->app, which names the
+ * queue in which the operation waits for earlier ones. `owner` is the app that is reported if the
+ * operation blocks. */
 static int submit_for(lua_State *L, const char *owner, struct files_request *request,
                       uint64_t until_us, lua_KFunction on_reply)
 {
@@ -134,7 +136,8 @@ static int fs_write(lua_State *L)
     return submit(L, &request, request_on_done);
 }
 
-/* Binary data can end with a newline by chance. */
+/* Returns true for UTF-8 text that ends with a newline. The last byte alone does not decide, because
+ * binary data can end with a newline by chance. */
 static bool is_line_of_text(struct bytes data)
 {
     return data.size > 0 && data.size <= FILES_BYTES_MAX && data.data[data.size - 1] == '\n' &&
@@ -145,7 +148,7 @@ static bool is_line_of_text(struct bytes data)
 static int fs_append(lua_State *L)
 {
     struct files_request request = check_write(L, FILES_APPEND);
-    /* A record that a crash has cut short must not spoil the next one, which is acknowledged. */
+    /* A crash may have cut the file's last line short. The new line must not be joined to it. */
     request.starts_line = is_line_of_text(request.data);
     return submit(L, &request, request_on_done);
 }
@@ -162,7 +165,7 @@ static int fs_list(lua_State *L)
     const char *path = "";
     if (!lua_isnoneornil(L, 1)) {
         bool is_root = luaL_checkstring(L, 1)[0] == '/' && lua_rawlen(L, 1) == 1;
-        path = is_root ? "/" : check_path(L, 1);
+        path = is_root ? "/" : check_path(L, 1); /* check_path() rejects "/". */
     }
     return submit_path(L, FILES_LIST, path, on_result);
 }

@@ -17,6 +17,7 @@
 
 enum { KEY_BYTES_MAX = 255, REPORTS_MAX = 256 };
 
+/* The codes of health.report(). Scripts use the first; the library predicts problems with the others. */
 static const enum problem_code report_codes[] = {PROBLEM_APP_REPORT, PROBLEM_NO_STANDBY,
                                                  PROBLEM_WORK_AT_RISK};
 enum { REPORT_CODES_COUNT = sizeof report_codes / sizeof report_codes[0] };
@@ -57,6 +58,7 @@ static enum problem_code opt_code(lua_State *L, int index)
     return (enum problem_code)luaL_argerror(L, index, "unknown problem code");
 }
 
+/* A subject has at most one report, under any of the codes. */
 static void remove_report(struct app *app, const char *subject)
 {
     for (size_t i = 0; i < REPORT_CODES_COUNT; i++) {
@@ -118,8 +120,9 @@ static int health_clear(lua_State *L)
     return 0;
 }
 
-/* health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports a callback from after_ms until
- * for_ms from now, unless the current task ends or calls this again. Without fn, reports nothing. */
+/* health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports that the callback fn is failing.
+ * The report begins after_ms from now and ends for_ms from now, or when the current task ends or calls
+ * this function again. A call without fn only ends the previous report. */
 static int health_set_failing(lua_State *L)
 {
     struct callback_problem problem = {.app = thread_app(L)};

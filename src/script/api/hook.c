@@ -16,6 +16,8 @@
 #include "wire/writer.h"
 
 enum { DEFAULT_TIMEOUT_MS = 30000, DEFAULT_GRACE_MS = 2000 };
+/* Keeps durations in microseconds, and their sums, from overflowing. */
+#define DURATION_MS_MAX 1e12
 
 static struct hook *check_hook(lua_State *L)
 {
@@ -32,7 +34,7 @@ static uint64_t get_duration_option(lua_State *L, int index, const char *key, ui
         if (lua_getfield(L, index, key) != LUA_TNIL) {
             int ok;
             lua_Number value = lua_tonumberx(L, -1, &ok);
-            if (!ok || !(value >= 0 && value <= 1e12)) { /* also rejects NaN */
+            if (!ok || !(value >= 0 && value <= DURATION_MS_MAX)) { /* also rejects NaN */
                 luaL_error(L, "option %s must be a duration in ms", key);
             }
             ms = (uint64_t)value;
@@ -202,7 +204,8 @@ static uint32_t get_batch_option(lua_State *L, const char *event)
     return (uint32_t)count;
 }
 
-/* Each event visits all hooks of the node, outside the quantum of any app. */
+/* Limits the hooks of an app. Each event visits all hooks of the node, and that time is charged to no
+ * app, so one app with very many hooks would delay all others. */
 static void check_room_for_hook(lua_State *L)
 {
     enum { HOOKS_MAX = 1000 };
@@ -257,6 +260,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     spec.group = is_ordered ? event_group_of(event) : GROUP_NONE;
     spec.owner = owner;
     if (strcmp(event, "shutdown") == 0) {
+        /* Only an explicit timeout extends the time for which a shutdown waits. */
         struct app *app = thread_app(L);
         app->shutdown_hook_us =
             max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
@@ -270,7 +274,9 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     if (handles_gaps && (!is_commit || !lua_isfunction(L, -1))) {
         luaL_error(L, "option on_gap must be a function and requires a commit hook");
     }
-    if (is_ordered) { /* The library's observers are bounded by its tasks. */
+    /* Only the library registers unordered hooks, through observe(). It needs only a few for each
+     * of its tasks, so the limit on tasks bounds them. */
+    if (is_ordered) {
         check_room_for_hook(L);
     }
     lua_pushvalue(L, 2);
@@ -318,7 +324,9 @@ static int core_while_leader(lua_State *L)
 {
     static const char *const options[] = {"grace_ms", "settle_ms", "on_error", "interruptible",
                                           NULL};
-    static const char *const reactions[] = {"retry", "step_down", "stop", NULL};
+    static const char *const reactions[] = {
+        [LEAD_RETRY] = "retry", [LEAD_STEP_DOWN] = "step_down", [LEAD_STOP] = "stop", NULL};
+    enum { REACTION_BYTES_MAX = 32 };
     size_t size;
     const char *name = luaL_checklstring(L, 1, &size);
     luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
@@ -328,7 +336,7 @@ static int core_while_leader(lua_State *L)
     uint64_t grace_us = get_duration_option(L, 3, "grace_ms", DEFAULT_GRACE_MS);
     uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
     bool is_interruptible = get_bool_option(L, 3, "interruptible");
-    const char *reaction = get_string_option(L, 3, "on_error", 32);
+    const char *reaction = get_string_option(L, 3, "on_error", REACTION_BYTES_MAX);
     int on_error = LEAD_RETRY;
     if (reaction != NULL) {
         lua_pushstring(L, reaction);
@@ -368,7 +376,8 @@ static int core_replay_index(lua_State *L)
     return 1;
 }
 
-/* starts_with_node() -> true if a local app started the task with its node and it has not waited */
+/* starts_with_node() -> true if a local app has started the current task while the node was starting,
+ * and the task has not waited since */
 static int core_starts_with_node(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;

@@ -52,6 +52,7 @@ static size_t read_connection_arguments(lua_State *L, struct http_spec *spec)
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
     luaL_argcheck(L, socket_path == NULL || socket_path[0] == '/', FIRST_PATH + HTTP_UNIX_SOCKET,
                   "must be an absolute path");
+    /* The paths from HTTP_CA_FILE on are files, each of which has an argument for its contents. */
     size_t pems_size = 0;
     for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
         size_t size;
@@ -109,6 +110,7 @@ static int core_http_request(lua_State *L)
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;
+    /* The largest acceptable response counts in advance toward SCRIPT_REQUESTS_BYTES_MAX. */
     const size_t size_bytes = body_size + pems_size + spec.reply_bytes_max;
     uint64_t call = request_begin(L, (struct request_cost){REQUEST_HTTP, size_bytes});
     if (call == 0) {
@@ -153,7 +155,7 @@ static const char *check_route_permission(lua_State *L, int index)
     return permission;
 }
 
-/* http_route(method, pattern, fn, timeout_ms, cross_origin, right, as_user) -> id | nil, message
+/* http_route(method, pattern, fn, timeout_ms, cross_origin, permission, as_user) -> id | nil, message
  * fn(request) returns status, {name, value, ...}, body. */
 static int core_http_route(lua_State *L)
 {
@@ -170,6 +172,7 @@ static int core_http_route(lua_State *L)
     task_require_script_permissions(L, "register a route");
     uint64_t id, replaced;
     struct errmsg errmsg = {""};
+    /* The casts are safe because route_add() copies the strings. */
     struct route spec = {.method = (char *)(uintptr_t)method,
                          .pattern = (char *)(uintptr_t)pattern,
                          .timeout_us = (uint64_t)timeout_ms * US_PER_MS,
@@ -224,7 +227,8 @@ static int core_http_defer(lua_State *L)
     return 1;
 }
 
-/* Expects the stream ID at stack index 1 and the chunk at index 2. */
+/* Expects the stream ID at stack index 1 and the chunk at index 2. It is its own continuation, and
+ * looks up the stream again because that may have been closed during a wait. */
 static int send_chunk(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -298,15 +302,20 @@ static int core_http_stream_id(lua_State *L)
     return 1;
 }
 
-/* Expects the stream ID at stack index 1. */
+static bool has_client_finished(const struct served *s)
+{
+    return s->received != NULL && s->received->kind == STREAM_HALF_CLOSED;
+}
+
+/* Expects the stream ID at stack index 1. It is its own continuation, like send_chunk(). */
 static int receive_message(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     struct task *task = task_require_waitable(L);
     struct served *s = serve_find_stream(task->app->host, (uint64_t)lua_tointeger(L, 1));
-    if (s == NULL || s->receive == NULL ||
-        (s->received != NULL && s->received->kind == STREAM_HALF_CLOSED)) {
+    const bool is_open_grpc_call = s != NULL && s->receive != NULL;
+    if (!is_open_grpc_call || has_client_finished(s)) {
         lua_pushnil(L);
         return 1;
     }
@@ -323,7 +332,8 @@ static int receive_message(lua_State *L, int status, lua_KContext ctx)
     }
     struct bytes rest = s->unread;
     const struct bytes message = grpc_message_take(&rest);
-    lua_pushlstring(L, (const char *)message.data, message.size); /* This can raise an error. */
+    /* The push can run out of memory, so the message is consumed only afterward. */
+    lua_pushlstring(L, (const char *)message.data, message.size);
     s->unread = rest;
     if (rest.size == 0) {
         serve_free_received(s);

@@ -11,12 +11,15 @@
 #include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 
+/* The upvalues of converter_step(). */
+enum { UPVALUE_INPUT = 1, UPVALUE_WRITER, UPVALUE_BUFFER, UPVALUES_COUNT = UPVALUE_BUFFER };
+
 /* The closure step() -> the buffer after the last step, otherwise nothing; or nil, err if the
  * client's budget is exhausted. Raises: unrepresentable value. */
 static int converter_step(lua_State *L)
 {
-    struct json_writer *writer = lua_touserdata(L, lua_upvalueindex(2));
-    struct text_buffer *buffer = lua_touserdata(L, lua_upvalueindex(3));
+    struct json_writer *writer = lua_touserdata(L, lua_upvalueindex(UPVALUE_WRITER));
+    struct text_buffer *buffer = lua_touserdata(L, lua_upvalueindex(UPVALUE_BUFFER));
     struct errmsg errmsg = {.text = ""};
     bool is_done;
     if (json_writer_step(writer, API_STEP_BYTES, &buffer->text, &is_done, &errmsg) != ERR_OK) {
@@ -29,7 +32,7 @@ static int converter_step(lua_State *L)
     if (!is_done) {
         return 0;
     }
-    lua_pushvalue(L, lua_upvalueindex(3));
+    lua_pushvalue(L, lua_upvalueindex(UPVALUE_BUFFER));
     return 1;
 }
 
@@ -45,19 +48,20 @@ static int json_converter(lua_State *L)
         (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style.lenient = true};
     const struct task *task = thread_app(L)->host->current;
     text_buffer_push(L, task != NULL ? task->account : NULL);
-    lua_pushcclosure(L, converter_step, 3);
-    lua_getupvalue(L, -1, 3);
+    lua_pushcclosure(L, converter_step, UPVALUES_COUNT);
+    lua_getupvalue(L, -1, UPVALUE_BUFFER);
     return 2;
 }
 
 /* A conversion in either direction. Both pass through MessagePack, outside the Lua heap. */
 struct conversion {
-    struct preempt_steps steps;
-    struct buffer packed, text;
-    struct json_parser parser;
+    struct preempt_steps steps; /* comes first, so that a step can cast it to the conversion */
+    struct buffer packed;       /* the MessagePack */
+    struct buffer text;         /* the result of encoding */
+    struct json_parser parser;  /* decoding: from the text to packed */
     union {
-        struct value_builder builder;
-        struct json_writer writer;
+        struct value_builder builder; /* decoding: from packed to a Lua value */
+        struct json_writer writer;    /* encoding: from packed to text */
     };
 };
 
@@ -149,7 +153,8 @@ static int parse_step(lua_State *L, struct preempt_steps *steps)
     return build_step(L, steps);
 }
 
-static int decode_up_to(lua_State *L, size_t values_max, bool checks_keys)
+/* Decodes the text in argument 1, which may have at most values_max values. */
+static int decode_up_to(lua_State *L, size_t values_max, bool rejects_duplicate_keys)
 {
     /* The parser reports the position of a duplicate key, but must sort the keys in one step. The
      * builder finds the duplicates in larger objects. */
@@ -159,7 +164,7 @@ static int decode_up_to(lua_State *L, size_t values_max, bool checks_keys)
     struct conversion *c = push_conversion(L);
     json_parser_init(&c->parser, bytes_of(text, size), &c->packed);
     c->parser.values_max = values_max;
-    c->parser.checked_keys_max = checks_keys ? SORTED_KEYS_MAX : 0;
+    c->parser.checked_keys_max = rejects_duplicate_keys ? SORTED_KEYS_MAX : 0;
     c->steps.step = parse_step;
     return preempt_run_steps(L, &c->steps);
 }

@@ -23,6 +23,8 @@ static struct lead_handle *check_handle(lua_State *L)
     return luaL_checkudata(L, 1, LEAD_TYPE);
 }
 
+/* Does nothing if reason is NULL. A task that has been canceled gets that error instead of
+ * not_leader. */
 static void raise_if_not_leader(lua_State *L, const char *reason)
 {
     if (reason != NULL) {
@@ -81,6 +83,7 @@ static int lead_check(lua_State *L)
     return 0;
 }
 
+/* __index: the fields term, token and key, and the methods */
 static int lead_index(lua_State *L)
 {
     const struct lead_handle *handle = check_handle(L);
@@ -100,15 +103,15 @@ static int lead_index(lua_State *L)
     return 1;
 }
 
-/* is_lead_lost(lead) -> the result of lead_is_lost() */
+/* is_lead_lost(lead) -> true if the leadership has ended or its lease is about to expire */
 static int core_is_lead_lost(lua_State *L)
 {
     lua_pushboolean(L, lead_is_lost(thread_app(L)->host, check_handle(L)->token));
     return 1;
 }
 
-/* is_in_promotion() -> true in a hook whose event says that this node has become the leader, and then also
- * whether that leadership has ended */
+/* is_in_promotion() -> is_promotion, has_ended. The first is true in a hook whose event says that this
+ * node has become the leader, and the second if that leadership has ended since. */
 static int core_is_in_promotion(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;
@@ -171,6 +174,8 @@ static int core_restart_tenure(lua_State *L)
     }
     return 0;
 }
+
+/* ---- declared work (app_is_declaring()) ------------------------------------------------------ */
 
 /* is_deploying_settings() -> true while a deployed app applies the settings of a version in place */
 static int core_is_deploying_settings(lua_State *L)

@@ -16,8 +16,8 @@
 
 enum { LOG_FIELDS_MAX = 16 };
 
-/* Converts the value at index to a log field, anchoring any string on the stack. Stack: [-0,
- * +1]. */
+/* Converts the value at index to a log field. Pushes the string that the field borrows, or nil if it
+ * needs none. Stack: [-0, +1]. */
 static struct log_field to_log_field(lua_State *L, const char *key, int index)
 {
     switch (lua_type(L, index)) {
@@ -69,7 +69,7 @@ static size_t collect_sorted_keys(lua_State *L, int index, const char **keys)
 }
 
 /* Pushes a unique log field name. Appends an underscore if key, ignoring trailing underscores,
- * collides with a built-in field. Stack: [-0, +1]. */
+ * collides with a built-in field. Thus "app" becomes "app_" and "app_" becomes "app__". Stack: [-0, +1]. */
 static const char *push_field_name(lua_State *L, const char *key)
 {
     static const char *const reserved[] = {"ts",  "level", "msg",  "node",
@@ -118,19 +118,23 @@ static size_t push_fields(lua_State *L, int index, struct builtin_fields *builti
                           struct log_field *fields)
 {
     const char *keys[LOG_FIELDS_MAX];
-    luaL_checkstack(L, LOG_FIELDS_MAX * 4 + 8, NULL);
+    /* Each field leaves its key, name, value and text on the stack. */
+    enum { SLOTS_PER_FIELD = 4, TEMPORARY_SLOTS = 8 };
+    luaL_checkstack(L, LOG_FIELDS_MAX * SLOTS_PER_FIELD + TEMPORARY_SLOTS, NULL);
     size_t count = collect_sorted_keys(L, index, keys);
     int first = lua_gettop(L) + 1;
+    /* Anchor all keys first, because the __tostring of a value may remove them from the table. */
     for (size_t i = 0; i < count; i++) {
-        lua_pushstring(L, keys[i]); /* __tostring may modify the table */
+        lua_pushstring(L, keys[i]);
     }
     for (size_t i = 0; i < count; i++) {
         const char *key = lua_tostring(L, first + (int)i);
         const char *name = push_field_name(L, key);
         lua_pushvalue(L, first + (int)i);
         lua_rawget(L, index);
-        fields[i] =
-            to_log_field(L, remove_duplicate_field(L, key, builtin) ? key : name, lua_gettop(L));
+        /* A field that repeats a built-in one replaces it, and therefore keeps its name. */
+        const bool replaces_builtin = remove_duplicate_field(L, key, builtin);
+        fields[i] = to_log_field(L, replaces_builtin ? key : name, lua_gettop(L));
     }
     return count;
 }
@@ -138,6 +142,7 @@ static size_t push_fields(lua_State *L, int index, struct builtin_fields *builti
 /* log(level, message, fields?) */
 static int core_log(lua_State *L)
 {
+    /* in the order of enum log_level */
     static const char *const levels[] = {"debug", "info", "warn", "error", NULL};
     struct app *app = thread_app(L);
     const struct log *log = app->host->options.log;
@@ -233,7 +238,8 @@ static int core_report_error(lua_State *L)
 static int core_observe_failure(lua_State *L)
 {
     const char *where = luaL_checkstring(L, 1), *traceback = luaL_optstring(L, 3, "");
-    if (thread_app(L)->host->options.simulated) { /* The conversion can run code of the script. */
+    /* report_text() can run the script's __tostring, which a real node should not do for a test. */
+    if (thread_app(L)->host->options.simulated) {
         report_observe_failure(thread_app(L), where, report_text(L, 2), traceback);
     }
     return 0;

@@ -9,8 +9,9 @@
 #include "script/core/thread.h"
 #include "script/tasks/task.h"
 
-static const char *const types[] = {"moonkeeper.counter", "moonkeeper.gauge",
-                                    "moonkeeper.histogram"};
+static const char *const types[] = {[METRICS_COUNTER] = "moonkeeper.counter",
+                                    [METRICS_GAUGE] = "moonkeeper.gauge",
+                                    [METRICS_HISTOGRAM] = "moonkeeper.histogram"};
 
 /* Default histogram buckets, suitable for durations in seconds. */
 static const double default_bounds[] = {0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10};
@@ -55,6 +56,7 @@ static uint32_t push_labels(lua_State *L, int index, struct metrics_label *out)
         luaL_tolstring(L, -1, NULL);
         out[count++] =
             (struct metrics_label){.name = label_text(L, -3), .value = label_text(L, -1)};
+        /* Drop the value, and leave its text below the key, which lua_next() needs on top. */
         lua_replace(L, -2); /* key, text */
         lua_pushvalue(L, -2);
         lua_remove(L, -3); /* text, key */
@@ -86,6 +88,7 @@ static uint32_t read_bounds(lua_State *L, int index, double *out)
     return (uint32_t)count;
 }
 
+/* Checks the names of the options at index, and returns the help text. Stack: [-0, +0 or +1]. */
 static const char *read_help(lua_State *L, int index)
 {
     static const char *const known[] = {"help", "buckets", NULL};
@@ -99,8 +102,9 @@ static const char *read_help(lua_State *L, int index)
 
 /* ---- opening --------------------------------------------------------------------------------- */
 
-/* Returns the holder of the gauges that the current task opens. */
-static uint64_t find_holder(lua_State *L)
+/* Returns the holder of the gauges that the current task opens: the leadership or the singleton whose
+ * end makes them lapse. A task that becomes a holder is marked as having gauges. */
+static uint64_t choose_holder(lua_State *L)
 {
     for (struct task *task = thread_app(L)->host->current; task != NULL; task = task->parent) {
         if (task->lead != NULL) {
@@ -148,7 +152,7 @@ static int core_counter(lua_State *L)
 /* metrics.gauge(name, labels?, {help}?) -> Gauge */
 static int core_gauge(lua_State *L)
 {
-    return open_metric(L, METRICS_GAUGE, find_holder(L));
+    return open_metric(L, METRICS_GAUGE, choose_holder(L));
 }
 
 /* app_gauge(name, labels?, {help}?) -> a Gauge that outlasts the work of the current task */
@@ -179,12 +183,12 @@ static struct metric *check_metric(lua_State *L, enum metrics_kind kind)
     return *handle;
 }
 
-/* Returns the series of a gauge for an update. Work may keep a handle for its next tenure, so its update
- * opens a lapsed series again. */
+/* Returns the series of a gauge for an update. A series lapses when its holder ends, but the script
+ * may keep the handle for its next tenure. An update under a new holder therefore opens it again. */
 static struct metric *check_gauge(lua_State *L)
 {
     struct metric *m = check_metric(L, METRICS_GAUGE);
-    const uint64_t holder = metric_has_lapsed(m) ? find_holder(L) : METRIC_NO_HOLDER;
+    const uint64_t holder = metric_has_lapsed(m) ? choose_holder(L) : METRIC_NO_HOLDER;
     struct metric **handle = lua_touserdata(L, 1);
     struct errmsg errmsg = {""};
     if (holder != METRIC_NO_HOLDER &&
@@ -256,6 +260,7 @@ static int metric_gc(lua_State *L)
 
 void api_metrics_prepare(lua_State *L)
 {
+    /* Each row has room for a zeroed entry, which terminates it. */
     static const luaL_Reg methods[][3] = {
         [METRICS_COUNTER] = {{"add", counter_add}, {"set", counter_set}},
         [METRICS_GAUGE] = {{"add", gauge_add}, {"set", gauge_set}},
