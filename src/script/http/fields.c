@@ -23,7 +23,7 @@ bool fields_is_token(const char *text, size_t size)
 static bool is_valid_header_value(const char *text, size_t size)
 {
     for (size_t i = 0; i < size; i++) {
-        if (((unsigned char)text[i] < ' ' && text[i] != '\t') || text[i] == 127) {
+        if (((unsigned char)text[i] < ' ' && text[i] != '\t') || text[i] == 0x7f) {
             return false;
         }
     }
@@ -33,11 +33,11 @@ static bool is_valid_header_value(const char *text, size_t size)
 struct http_field *fields_push(lua_State *L, int index, size_t *count)
 {
     luaL_checktype(L, index, LUA_TTABLE);
-    lua_Integer texts = luaL_len(L, index);
-    luaL_argcheck(L, texts / 2 <= HTTP_FIELDS_MAX, index, "too many headers");
-    *count = (size_t)texts / 2;
+    lua_Integer list_length = luaL_len(L, index);
+    luaL_argcheck(L, list_length / 2 <= HTTP_FIELDS_MAX, index, "too many headers");
+    *count = (size_t)list_length / 2;
     struct http_field *fields = lua_newuserdatauv(L, (*count + 1) * sizeof *fields, 0);
-    size_t total = 0;
+    size_t total_bytes = 0;
     for (size_t i = 0; i < *count; i++) {
         size_t name_size, value_size;
         lua_rawgeti(L, index, (lua_Integer)(2 * i + 1));
@@ -48,11 +48,11 @@ struct http_field *fields_push(lua_State *L, int index, size_t *count)
                       "header name must be an ASCII token");
         luaL_argcheck(L, is_valid_header_value(value, value_size), index,
                       "header value must not contain line breaks or other control characters");
-        total += name_size + value_size;
+        total_bytes += name_size + value_size;
         fields[i] = (struct http_field){.name = name, .value = value};
         lua_pop(L, 2);
     }
-    luaL_argcheck(L, total <= HTTP_FIELD_BYTES_MAX, index,
+    luaL_argcheck(L, total_bytes <= HTTP_FIELD_BYTES_MAX, index,
                   lua_pushfstring(L, "headers exceed %d KiB", HTTP_FIELD_BYTES_MAX >> 10));
     return fields;
 }

@@ -5,7 +5,11 @@
 #include "base/alloc.h"
 #include "script/http/serve.h"
 
-enum { RUNNING_MAX = 2048, USERS_CAPACITY = 512, GUARANTEED_PER_LANE = 16 };
+enum {
+    RUNNING_MAX = 2048,       /* all running requests, including those of exempt callers */
+    USERS_CAPACITY = 512,     /* running requests that are divided among users (auth/share.h) */
+    GUARANTEED_PER_LANE = 16, /* running requests that a lane may have despite both limits */
+};
 
 /* A lane exists while it has requests. */
 struct request_lane {
@@ -39,7 +43,8 @@ static struct request_lane *find_or_add_lane(struct request_lanes *all, share_id
     return lane;
 }
 
-/* Counts the request as running, unless a limit is reached. */
+/* Counts the request as running, and moves its lane to the end of the list so that the lanes take
+ * turns. Returns false if a limit is reached. */
 static bool try_start(struct request_lanes *all, struct lane_slot *slot)
 {
     struct request_lane *lane = slot->lane;

@@ -1,9 +1,9 @@
 /* Limits the HTTP requests whose handlers run at the same time, and queues the others.
  *
  * Each user has one lane per route, whose requests start in their order of arrival. A user may run
- * a share of 512 requests. Beyond all limits, every lane may run a few, so a backlog on one route
- * does not block the user's other routes. The listeners limit the length of the queues through the
- * memory budget. */
+ * its share (auth/share.h) of a fixed number of requests. Beyond all limits, every lane may run a
+ * few, so a backlog on one route does not block the user's other routes. The listeners limit the
+ * length of the queues through the memory budget. */
 #ifndef MK_SCRIPT_HTTP_REQUEST_LANES_H
 #define MK_SCRIPT_HTTP_REQUEST_LANES_H
 

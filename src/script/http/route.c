@@ -7,7 +7,6 @@ static const char *const reserved_paths[] = {
     "/",        "/healthz", "/livez", "/readyz", "/leader", "/status",  "/follower",
     "/metrics", "/propose", "/kv",    "/lease",  "/query",  "/changes",
 };
-enum { RESERVED_PATHS = sizeof reserved_paths / sizeof reserved_paths[0] };
 static const char *const reserved_prefixes[] = {"/kv/", "/lease/", "/dashboard/"};
 
 /* Returns the segment that follows the slash at text. */
@@ -24,6 +23,12 @@ static bool is_parameter(struct bytes segment)
 static bool is_catch_all(struct bytes segment)
 {
     return segment.size > 0 && segment.data[0] == '*';
+}
+
+/* Returns a parameter's segment without its leading ":" or "*". */
+static struct bytes parameter_name(struct bytes segment)
+{
+    return bytes_of(segment.data + 1, segment.size - 1);
 }
 
 static bool is_word(struct bytes text)
@@ -44,7 +49,7 @@ static bool is_reserved(const char *pattern)
             return true;
         }
     }
-    for (size_t i = 0; i < RESERVED_PATHS; i++) {
+    for (size_t i = 0; i < sizeof reserved_paths / sizeof reserved_paths[0]; i++) {
         if (strcmp(pattern, reserved_paths[i]) == 0) {
             return true;
         }
@@ -67,7 +72,7 @@ enum err route_check(const char *pattern, struct errmsg *errmsg)
             continue;
         }
         names++;
-        if (!is_word(bytes_of(segment.data + 1, segment.size - 1)) || names > ROUTE_NAMES_MAX) {
+        if (!is_word(parameter_name(segment)) || names > ROUTE_NAMES_MAX) {
             return err_format(
                 errmsg, ERR_INVALID,
                 "%.100s: \":\" and \"*\" must be followed by a name (at most %d parameters)",
@@ -86,8 +91,7 @@ enum err route_check(const char *pattern, struct errmsg *errmsg)
 
 static struct route_param make_param(struct bytes segment, struct bytes value)
 {
-    return (struct route_param){.name = bytes_of(segment.data + 1, segment.size - 1),
-                                .value = value};
+    return (struct route_param){.name = parameter_name(segment), .value = value};
 }
 
 int route_match(const char *pattern, const char *path, struct route_param *parts)
@@ -99,10 +103,12 @@ int route_match(const char *pattern, const char *path, struct route_param *parts
             parts[count++] = make_param(wanted, bytes_of(path + 1, strlen(path + 1)));
             return count;
         }
-        if (is_parameter(wanted) && given.size > 0) {
-            parts[count++] = make_param(wanted, given);
-        } else if (is_parameter(wanted) || !bytes_equal(wanted, given)) {
+        const bool matches = is_parameter(wanted) ? given.size > 0 : bytes_equal(wanted, given);
+        if (!matches) {
             return -1;
+        }
+        if (is_parameter(wanted)) {
+            parts[count++] = make_param(wanted, given);
         }
         pattern += 1 + wanted.size;
         path += 1 + given.size;
@@ -110,6 +116,7 @@ int route_match(const char *pattern, const char *path, struct route_param *parts
     return *pattern == 0 && *path == 0 ? count : -1;
 }
 
+/* Returns a higher rank for a less specific segment. */
 static int wildcard_rank(struct bytes segment)
 {
     if (is_catch_all(segment)) {
@@ -132,5 +139,6 @@ int route_compare(const char *a, const char *b)
         a += 1 + left.size;
         b += 1 + right.size;
     }
+    /* If only one pattern has segments left, the shorter one comes first. */
     return (*a != 0) - (*b != 0);
 }

@@ -5,6 +5,7 @@
 
 #include "base/alloc.h"
 
+/* Removes the route from its host, and frees it. */
 static void route_free(struct route *r)
 {
     LIST_REMOVE(r, link);
@@ -33,7 +34,8 @@ enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint
         if (!is_same_route(r, spec)) {
             continue;
         }
-        if (r->app != app && strcmp(r->app->name, app->name) == 0) {
+        const bool is_other_generation = r->app != app && strcmp(r->app->name, app->name) == 0;
+        if (is_other_generation) {
             continue; /* keep the old generation's route in case the reload fails */
         }
         if (r->app != app) {
@@ -77,8 +79,10 @@ void route_remove_all(struct app *app)
 
 static bool accepts_method(const struct route *r, const char *method)
 {
-    return (strcmp(r->method, "*") == 0 && strcmp(method, "GRPC") != 0) ||
-           strcmp(r->method, method) == 0 ||
+    if (strcmp(r->method, "*") == 0) {
+        return strcmp(method, "GRPC") != 0;
+    }
+    return strcmp(r->method, method) == 0 ||
            (strcmp(r->method, "GET") == 0 && strcmp(method, "HEAD") == 0);
 }
 

@@ -17,7 +17,7 @@ struct route {
     struct task_location origin; /* the line that registered the route */
     uint64_t id;
     struct app *app;
-    char *method; /* "*": any */
+    char *method; /* an HTTP method, "GRPC", or "*" for any method except "GRPC" */
     char *pattern;
     uint64_t timeout_us;
     enum route_origin_policy origin_policy;
@@ -40,8 +40,9 @@ struct route_query {
     bool is_grpc;
 };
 
-/* Returns the most specific matching route, preferring an explicit method over "*", or NULL. Sets
- * *path_known if any route of the same protocol matches the path. */
+/* Returns the most specific matching route, preferring an explicit method over "*", or NULL.
+ * Ignores the routes of an app generation that a reload has only staged. Sets *path_known if any
+ * route of the same protocol (gRPC or plain HTTP) matches the path. */
 const struct route *route_find(const struct script_host *host, const struct route_query *query,
                                bool *path_known);
 

@@ -70,15 +70,18 @@ static enum err check_permission(const struct served *s, struct errmsg *errmsg)
 {
     const struct user user = {.name = slice_bytes(s->user),
                               .permissions = slice_bytes(s->permissions)};
+    /* The permission "any" is satisfied by every permission that a user can have. */
     const char *permission = s->route != NULL ? s->route->permission : "any";
     if (permission == NULL) {
         return user_require(&user, "route", bytes_of_string(s->path), errmsg);
     }
-    return strcmp(permission, "public") == 0 ? ERR_OK
-                                             : user_require_permission(&user, permission, errmsg);
+    if (strcmp(permission, "public") == 0) {
+        return ERR_OK;
+    }
+    return user_require_permission(&user, permission, errmsg);
 }
 
-/* ---- responses ------------------------------------------------------------------------------- */
+/* ---- lifetime of a request ------------------------------------------------------------------- */
 
 struct served *serve_request_new(struct script_host *host,
                                  const struct script_http_request *request)
@@ -137,6 +140,49 @@ static void free_request(struct served *s)
     free(s);
 }
 
+static void wake_all(struct task_list *waiters)
+{
+    struct task *task;
+    while ((task = TAILQ_FIRST(waiters)) != NULL) {
+        task_wake(task, WAKE_CALL);
+    }
+}
+
+/* Unregisters the stream and wakes the tasks that are blocked on it. */
+static void close_stream(struct served *s)
+{
+    if (s->mode != SERVED_TIMED && serve_find_stream(s->host, s->id) != NULL) {
+        HASH_DEL(s->host->streams, s);
+    }
+    wake_all(&s->senders);
+    wake_all(&s->receivers);
+}
+
+/* Gives up the request's lane slot and heap claim, and schedules the dispatch of the requests that
+ * may be waiting for them. */
+static void release_claims(struct served *s)
+{
+    struct script_host *host = s->host;
+    request_lanes_leave(&host->lanes, s);
+    const bool is_heap_awaited = s->heap_claim.amount > 0 && !STAILQ_EMPTY(&host->deferred_http);
+    if (host->lanes.waiting != NULL || is_heap_awaited) {
+        deadline_set(&host->deadlines, &host->dispatch_retry, host_now_us(host));
+    }
+    share_release(&s->heap_claim);
+}
+
+/* Releases everything that a request holds, and frees it. The request must be in host->served. */
+static void finish_request(struct served *s)
+{
+    close_stream(s);
+    deadline_clear(&s->host->deadlines, &s->timeout);
+    release_claims(s);
+    LIST_REMOVE(s, link);
+    free_request(s);
+}
+
+/* ---- responses ------------------------------------------------------------------------------- */
+
 /* Sends the response unless one was already sent. */
 static void send_response(struct served *s, const struct http_reply *reply)
 {
@@ -150,6 +196,7 @@ static void send_response(struct served *s, const struct http_reply *reply)
     buffer_close(&out);
 }
 
+/* Sends an error response unless a response was already sent. */
 static void send_error(struct served *s, int status, const char *code, const char *message)
 {
     struct buffer body = {0}, fields = {0};
@@ -171,45 +218,6 @@ static void send_error(struct served *s, int status, const char *code, const cha
     buffer_close(&fields);
 }
 
-static void wake_all(struct task_list *waiters)
-{
-    struct task *task;
-    while ((task = TAILQ_FIRST(waiters)) != NULL) {
-        task_wake(task, WAKE_CALL);
-    }
-}
-
-/* Unregisters the stream and wakes the tasks that are blocked on it. */
-static void close_stream(struct served *s)
-{
-    if (s->mode != SERVED_TIMED && serve_find_stream(s->host, s->id) != NULL) {
-        HASH_DEL(s->host->streams, s);
-    }
-    wake_all(&s->senders);
-    wake_all(&s->receivers);
-}
-
-/* Makes room for the requests that wait for a slot or for the heap. */
-static void release_claims(struct served *s)
-{
-    struct script_host *host = s->host;
-    request_lanes_leave(&host->lanes, s);
-    if (host->lanes.waiting != NULL ||
-        (s->heap_claim.amount > 0 && !STAILQ_EMPTY(&host->deferred_http))) {
-        deadline_set(&host->deadlines, &host->dispatch_retry, host_now_us(host));
-    }
-    share_release(&s->heap_claim);
-}
-
-static void finish_request(struct served *s)
-{
-    close_stream(s);
-    deadline_clear(&s->host->deadlines, &s->timeout);
-    release_claims(s);
-    LIST_REMOVE(s, link);
-    free_request(s);
-}
-
 void serve_check_status(lua_State *L, lua_Integer status)
 {
     if (status < STATUS_MIN || status > STATUS_MAX) {
@@ -225,21 +233,22 @@ struct completion {
 /* Sends the response built by http.lua: {n = 3, status, fields, body}. Runs under app_protect(). */
 static int send_handler_result(lua_State *L)
 {
+    enum { TASK = 1, RESULT, STATUS, FIELDS, BODY }; /* stack indices */
     const struct completion *completion = lua_touserdata(L, 1);
     struct served *s = completion->served;
     luaL_checkstack(L, 8, NULL);
     lua_settop(L, 0);
     task_push(L, completion->task);
-    lua_getiuservalue(L, 1, TASK_UV_RESULT);
-    luaL_checktype(L, 2, LUA_TTABLE);
-    lua_rawgeti(L, 2, 1);
-    lua_rawgeti(L, 2, 2);
-    lua_rawgeti(L, 2, 3);
+    lua_getiuservalue(L, TASK, TASK_UV_RESULT);
+    luaL_checktype(L, RESULT, LUA_TTABLE);
+    lua_rawgeti(L, RESULT, 1);
+    lua_rawgeti(L, RESULT, 2);
+    lua_rawgeti(L, RESULT, 3);
     size_t count;
-    const struct http_field *fields = fields_push(L, 4, &count);
+    const struct http_field *fields = fields_push(L, FIELDS, &count);
     size_t body_size;
-    lua_Integer status = luaL_checkinteger(L, 3);
-    const char *body = luaL_checklstring(L, 5, &body_size);
+    lua_Integer status = luaL_checkinteger(L, STATUS);
+    const char *body = luaL_checklstring(L, BODY, &body_size);
     serve_check_status(L, status);
     span_end_with_status(&completion->task->run, "", (int)status);
     struct buffer list = {0};
@@ -264,6 +273,8 @@ static void on_handler_finished(struct task *task)
             app_protect(task->app, send_handler_result, &completion);
         }
     }
+    /* If the request is still unanswered, the handler has failed or its result could not be
+     * sent. */
     if (s->mode == SERVED_DEFERRED && task->canceled != ERR_OK) {
         send_error(s, 503, err_name(ERR_CANCELED), "the wait was interrupted; retry the request");
     } else if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
@@ -290,16 +301,24 @@ struct served *serve_find_stream(struct script_host *host, uint64_t id)
     return s;
 }
 
+/* Returns the request that the task handles, or NULL if the task is not a route handler. */
+static struct served *request_of(const struct task *task)
+{
+    return task->on_finish == on_handler_finished ? task->owner : NULL;
+}
+
 struct served *serve_stream_of(struct task *task)
 {
-    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
+    struct served *s = request_of(task);
     return s != NULL && s->mode == SERVED_STREAMING ? s : NULL;
 }
 
-/* Lifts the timeout of a handler's request. Returns NULL if the task has no such request. */
+/* Lifts the timeout of a handler's request, and registers the request in host->streams so that it
+ * receives client events. Returns NULL unless the task handles a request that is unanswered and
+ * still has its timeout. */
 static struct served *make_long_lived(struct task *task, enum served_mode mode)
 {
-    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
+    struct served *s = request_of(task);
     if (s == NULL || s->mode != SERVED_TIMED || s->done == NULL) {
         return NULL;
     }
@@ -344,7 +363,9 @@ void serve_chunk(struct served *s, struct bytes chunk)
     s->chunk(s->ctx, chunk);
 }
 
-/* Answers a request that is waiting in its lane. */
+/* ---- client events --------------------------------------------------------------------------- */
+
+/* Answers and frees a request that is waiting in its lane. */
 static void drop_waiting(struct served *s, enum err err, const char *message)
 {
     LIST_INSERT_HEAD(&s->host->served, s, link);
@@ -357,6 +378,7 @@ static void process_event_take(struct script_host *host, struct stream_event *ev
     struct served *s = serve_find_stream(host, event->request);
     if (s == NULL) {
         struct served *waiting = request_lanes_find_waiting(&host->lanes, event->request);
+        /* Before a handler has started, the only possible event is a disconnect. */
         if (waiting != NULL) {
             /* Under overload, work for clients that have given up would crowd out the rest. */
             drop_waiting(waiting, ERR_CANCELED, "client disconnected");
@@ -451,7 +473,8 @@ static void set_params(lua_State *L, const struct served *s)
     lua_setfield(L, -2, "params");
 }
 
-/* Encodes [name, added_ms, permissions, address]. */
+/* Encodes the identity under which an as_user handler makes its requests to the node: [name,
+ * added_ms, permissions, address]. */
 static struct slice encode_principal(const struct served *s)
 {
     struct buffer out = {0};
@@ -548,7 +571,8 @@ bool serve_is_ready_for_grpc(const struct script_host *host)
 }
 
 /* All users share the heap of an app, where a failed allocation could hit any of them. A large
- * request therefore stays outside the heap until its user's earlier requests have finished. */
+ * request therefore stays outside the heap until its user's earlier requests have finished. Returns
+ * false, and notes when the wait began, if the request must wait. */
 static bool claim_heap(struct script_host *host, struct served *s)
 {
     const bool is_exempt = s->user_id == SHARE_EXEMPT;
@@ -569,8 +593,9 @@ static bool claim_heap(struct script_host *host, struct served *s)
     return false;
 }
 
-/* A deferred request is checked whenever a claim is released, and the timeouts of the routes ensure
- * that this happens. */
+/* Returns true if the request has waited for a lane slot or a heap claim for longer than its
+ * route's timeout. The wait needs no timer: a deferred request is checked whenever a claim is
+ * released, and the timeouts of the running handlers ensure that this happens. */
 static bool has_waited_too_long(const struct served *s)
 {
     return s->deferred_us != 0 && host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
@@ -603,8 +628,8 @@ static bool authorize(struct served *s)
 static void reject_unrouted(struct served *s, bool path_known)
 {
     const struct script_host *host = s->host;
-    /* The method may be public once its script has started, and gRPC clients do not retry after a
-     * 401. */
+    /* An unknown path normally requires authentication. However, a gRPC method may be public once
+     * its script has started, and gRPC clients do not retry after a 401. */
     const bool is_early_grpc = is_grpc(s) && is_starting(host);
     if (!is_early_grpc && !authorize(s)) {
         return;
@@ -661,10 +686,13 @@ static void dispatch_request(struct script_host *host, struct served *s)
         finish_request(s);
         return;
     }
+    /* A request that comes here again already has its slot. One that gets none stays in its lane
+     * until serve_dispatch_deferred() admits it. */
     if (s->slot.lane == NULL && !request_lanes_enter(&host->lanes, s, s->route->id)) {
         s->deferred_us = host_now_us(host);
         return;
     }
+    /* An overdue request does not wait again, because start_handler() rejects it. */
     const bool is_overdue = has_waited_too_long(s);
     if (!is_overdue && (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
         STAILQ_INSERT_TAIL(&host->deferred_http, s, waiting);
@@ -687,6 +715,7 @@ void serve_dispatch_queued(struct script_host *host, struct served_items *items)
 
 void serve_dispatch_deferred(struct script_host *host)
 {
+    /* A request may be deferred again, so the loop must work on a separate list. */
     struct served_items again = STAILQ_HEAD_INITIALIZER(again);
     STAILQ_CONCAT(&again, &host->deferred_http);
     serve_dispatch_queued(host, &again);
@@ -712,6 +741,7 @@ void serve_init(struct script_host *host)
 
 /* ---- cleanup --------------------------------------------------------------------------------- */
 
+/* Answers and frees a request. Its handler may end later, and must then not touch the request. */
 static void abort_request(struct served *s)
 {
     send_error(s, 503, "shutdown", "app is shutting down");

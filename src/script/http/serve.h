@@ -15,9 +15,20 @@ enum served_mode {
     SERVED_STREAMING, /* The status and the headers have been sent. */
 };
 
+/* A request, from its arrival until it has been rejected or its handler has ended. It is in one of
+ * these places:
+ *
+ *   host->inbox          It has not been dispatched yet.
+ *   host->lanes          Too many handlers are running (request_lanes.h).
+ *   host->deferred_http  Its app is reloading or stopping, or its user has too many large requests
+ *                        in the heap.
+ *   host->served         Its handler is running, or it is about to be rejected.
+ *
+ * A deferred request has no handler yet. A deferred response (SERVED_DEFERRED) is unrelated, and
+ * is chosen by a running handler. */
 struct served {
     uint64_t id;
-    STAILQ_ENTRY(served) waiting; /* in the inbox */
+    STAILQ_ENTRY(served) waiting; /* in the inbox or in host->deferred_http */
     LIST_ENTRY(served) link;      /* in host->served while running */
     struct script_host *host;
     char *method, *path, *query, *remote;
@@ -32,6 +43,7 @@ struct served {
     uint64_t deferred_us;          /* start of the wait for the slot or that claim, or 0 */
     bool is_anonymous;             /* the request has no valid token */
     bool has_tls;
+    /* The callbacks of struct script_http_request. `done` is NULL once it has been called. */
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*defer)(void *ctx);
     void (*done)(void *ctx, struct bytes reply);
@@ -39,12 +51,12 @@ struct served {
     void *ctx;
     const struct route *route; /* valid until the task starts */
     struct task *task;         /* handler task, or NULL */
-    struct app *app;
+    struct app *app;           /* app of the handler, or NULL */
     struct deadline timeout;
     enum served_mode mode;
     /* Streaming state. */
     UT_hash_handle hh;             /* host->streams; before that, host->lanes */
-    size_t unread_bytes;           /* sent but not acknowledged */
+    size_t unread_bytes;           /* response data sent but not acknowledged */
     struct task_list senders;      /* tasks blocked on the send window */
     struct task_list receivers;    /* tasks waiting for a message */
     bool receiving;                /* the next message has been requested */
@@ -81,6 +93,7 @@ bool serve_defer_response(struct task *task);
 struct served *serve_find_stream(struct script_host *host, uint64_t id);
 /* Returns the streaming response of a route handler, or NULL. */
 struct served *serve_stream_of(struct task *task);
+/* Sends a part of a streaming response. The caller must respect STREAM_WINDOW_BYTES. */
 void serve_chunk(struct served *s, struct bytes chunk);
 /* Frees s->received, so that further messages can be requested. */
 void serve_free_received(struct served *s);

@@ -6,8 +6,12 @@
 
 /* ---- limits ---------------------------------------------------------------------------------- */
 
-enum { TAG_BYTES_MAX = 5, VARINT_BYTES_MAX = 10 };
+/* A varint has 7 bits per byte. Tags and lengths are 32-bit values. */
+enum { VARINT32_BYTES_MAX = 5, VARINT_BYTES_MAX = 10 };
+/* A tag consists of the field number and, in its lowest bits, the wire type. */
+enum { WIRE_TYPE_BITS = 3, WIRE_TYPE_MASK = (1 << WIRE_TYPE_BITS) - 1 };
 
+/* Removes a varint from the input. Returns false if it is truncated or longer than bytes_max. */
 static bool take_varint(struct bytes *in, size_t bytes_max, uint64_t *out)
 {
     *out = 0;
@@ -21,21 +25,22 @@ static bool take_varint(struct bytes *in, size_t bytes_max, uint64_t *out)
     return false;
 }
 
-/* Removes one field from the input. The payload of a varint is empty. */
+/* Removes one field from the input, or returns false if it is malformed. The payload of a varint is
+ * empty. */
 static bool take_field(struct bytes *in, unsigned *number, struct bytes *payload)
 {
     uint64_t tag, ignored, size = 0;
-    if (!take_varint(in, TAG_BYTES_MAX, &tag) || tag > UINT32_MAX) {
+    if (!take_varint(in, VARINT32_BYTES_MAX, &tag) || tag > UINT32_MAX) {
         return false;
     }
-    switch (tag & 7) {
+    switch (tag & WIRE_TYPE_MASK) {
     case PROTOBUF_C_WIRE_TYPE_VARINT:
         if (!take_varint(in, VARINT_BYTES_MAX, &ignored)) {
             return false;
         }
         break;
     case PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED:
-        if (!take_varint(in, TAG_BYTES_MAX, &size)) {
+        if (!take_varint(in, VARINT32_BYTES_MAX, &size)) {
             return false;
         }
         break;
@@ -51,18 +56,19 @@ static bool take_field(struct bytes *in, unsigned *number, struct bytes *payload
     if (size > in->size) {
         return false;
     }
-    *number = (unsigned)(tag >> 3);
+    *number = (unsigned)(tag >> WIRE_TYPE_BITS);
     *payload = bytes_of(in->data, (size_t)size);
     *in = bytes_of(in->data + size, in->size - (size_t)size);
     return true;
 }
 
 /* Bounds the stack, memory and time that protobuf-c needs, because it enforces no limits. A
- * singular message field may occur only once, since merging occurrences takes quadratic time. */
+ * singular message field may occur only once, since merging occurrences takes quadratic time. Adds
+ * the number of values at all levels to *values. */
 static enum err check_limits(const ProtobufCMessageDescriptor *type, struct bytes in,
                              unsigned depth, size_t *values)
 {
-    uint64_t seen = 0;
+    uint64_t seen = 0; /* one bit for each message field that has occurred */
     ASSERT(type->n_fields <= 64);
     if (depth > PROTOBUF_DEPTH_MAX) {
         return ERR_TOO_LARGE;
@@ -76,6 +82,7 @@ static enum err check_limits(const ProtobufCMessageDescriptor *type, struct byte
         const ProtobufCFieldDescriptor *field =
             protobuf_c_message_descriptor_get_field(type, number);
         bool is_packed = field != NULL && (field->flags & PROTOBUF_C_FIELD_FLAG_PACKED) != 0;
+        /* Each byte of a packed field can be an element. */
         *values += 1 + (is_packed ? payload.size : 0);
         if (*values > PROTOBUF_VALUES_MAX) {
             return ERR_TOO_LARGE;
@@ -128,22 +135,25 @@ static bool push_value(lua_State *L, const ProtobufCFieldDescriptor *field, cons
     }
 }
 
-/* Pushes the field and returns true if it is present. */
+/* If the field is present, pushes its value and returns true. Otherwise pushes nothing. */
 static bool push_field(lua_State *L, const ProtobufCMessage *message,
                        const ProtobufCFieldDescriptor *field)
 {
     const void *member = (const char *)message + field->offset;
+    /* protobuf-c stores here the length of a repeated field, or the ID of the member of a oneof
+     * that is set. */
     const void *quantifier = (const char *)message + field->quantifier_offset;
     if (field->label == PROTOBUF_C_LABEL_REPEATED) {
         size_t count = *(const size_t *)quantifier;
-        if (count > 0) {
-            lua_createtable(L, (int)count, 0);
+        if (count == 0) {
+            return false;
         }
+        lua_createtable(L, (int)count, 0);
         for (size_t i = 0; i < count; i++) {
             push_value(L, field, *(void *const *)member, i);
             lua_rawseti(L, -2, (lua_Integer)i + 1);
         }
-        return count > 0;
+        return true;
     }
     bool is_oneof = (field->flags & PROTOBUF_C_FIELD_FLAG_ONEOF) != 0;
     if (is_oneof && *(const uint32_t *)quantifier != field->id) {
@@ -190,6 +200,7 @@ enum err protobuf_decode(lua_State *L, const ProtobufCMessageDescriptor *type, s
     if (message == NULL) {
         return ERR_INVALID;
     }
+    /* The call is protected so that the message is freed even if Lua runs out of memory. */
     lua_pushcfunction(L, push_protected);
     lua_pushlightuserdata(L, message);
     int status = lua_pcall(L, 1, 1, 0);

@@ -10,6 +10,8 @@
 
 enum { VARINT_BYTES_MAX = 10 };
 
+/* A spool whose contents belong at an offset of the output. They are not copied there, but moved
+ * into place by protobuf_encoder_finish(). */
 struct splice {
     size_t offset;
     struct spool *spool;
@@ -72,6 +74,9 @@ static lua_Integer to_integer(lua_State *L, const ProtobufCFieldDescriptor *fiel
     return value;
 }
 
+/* Returns true if the value must be encoded. A default value is omitted unless it selects a member
+ * of a oneof. A value of the wrong type may count as present, and is rejected when it is
+ * encoded. */
 static bool is_present(lua_State *L, const ProtobufCFieldDescriptor *field, int lua_kind)
 {
     bool is_oneof = (field->flags & PROTOBUF_C_FIELD_FLAG_ONEOF) != 0;
@@ -93,6 +98,7 @@ static bool is_present(lua_State *L, const ProtobufCFieldDescriptor *field, int 
 
 /* ---- wire format ----------------------------------------------------------------------------- */
 
+/* Returns the number of bytes written, which is at most VARINT_BYTES_MAX. */
 static size_t write_varint(uint64_t value, uint8_t *out)
 {
     size_t size = 0;
@@ -117,7 +123,9 @@ static void set_length(struct protobuf_encoder *e, struct mark start)
 {
     uint8_t length[VARINT_BYTES_MAX];
     size_t size = e->out.size - start.offset;
-    size_t extra = write_varint(size + e->spliced_bytes - start.spliced_bytes, length) - 1;
+    size_t spliced_bytes = e->spliced_bytes - start.spliced_bytes;
+    /* If the length needs more than the placeholder, the message and its splices must move. */
+    size_t extra = write_varint(size + spliced_bytes, length) - 1;
     buffer_reserve(&e->out, extra);
     uint8_t *message = e->out.data + start.offset;
     memmove(message + extra, message, size);
@@ -162,7 +170,8 @@ static void add_json_enum(struct buffer *out, const ProtobufCEnumDescriptor *typ
 static void add_json_name(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field)
 {
     if (e->is_json) {
-        add_json(e, e->out.data[e->out.size - 1] == '{' ? "\"" : ",\"");
+        const bool is_first_field = e->out.data[e->out.size - 1] == '{';
+        add_json(e, is_first_field ? "\"" : ",\"");
         add_json(e, field->name);
         add_json(e, "\":");
     }
@@ -193,6 +202,7 @@ static void add_json_scalar(struct protobuf_encoder *e, const ProtobufCFieldDesc
     case PROTOBUF_C_TYPE_ENUM:
         add_json_enum(&e->out, field->descriptor, (int)value.number);
         break;
+    /* The JSON mapping represents 64-bit integers as strings. */
     case PROTOBUF_C_TYPE_UINT64:
         buffer_add_format(&e->out, "\"%llu\"", (unsigned long long)value.number);
         break;
@@ -213,6 +223,7 @@ static void add_scalar(struct protobuf_encoder *e, const ProtobufCFieldDescripto
     }
 }
 
+/* Starts a nested message. Its length is not known yet, so it is 0 until end_nested(). */
 static struct mark begin_nested(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field)
 {
     if (!e->is_json) {
@@ -228,6 +239,8 @@ static void end_nested(struct protobuf_encoder *e, struct mark start)
     }
 }
 
+/* Encodes the value on top of the stack as a singular field, or as one element of a repeated field.
+ * Stack: [-0, +0]. */
 static void add_value(lua_State *L, struct protobuf_encoder *e,
                       const ProtobufCFieldDescriptor *field)
 {
@@ -281,15 +294,17 @@ static void add_fields(lua_State *L, struct protobuf_encoder *e,
                        const ProtobufCMessageDescriptor *type)
 {
     /* A response can be nested more deeply than its request. */
-    if (!lua_istable(L, -1) || ++e->depth > 2 * PROTOBUF_DEPTH_MAX) {
+    if (!lua_istable(L, -1) || e->depth >= 2 * PROTOBUF_DEPTH_MAX) {
         luaL_error(L, "cannot encode %s: expected a table without cycles", type->short_name);
     }
+    e->depth++;
     luaL_checkstack(L, 6, NULL);
     add_json(e, "{");
     for (unsigned i = 0; i < type->n_fields; i++) {
         const ProtobufCFieldDescriptor *field = &type->fields[i];
         lua_pushstring(L, field->name);
-        if (is_present(L, field, lua_rawget(L, -2))) {
+        const int lua_kind = lua_rawget(L, -2);
+        if (is_present(L, field, lua_kind)) {
             add_json_name(e, field);
             if (field->label == PROTOBUF_C_LABEL_REPEATED) {
                 add_repeated(L, e, field);
@@ -327,21 +342,29 @@ static void add_packed_field(struct protobuf_encoder *e, const ProtobufCFieldDes
     }
 }
 
+/* Returns the field that has this map key, or NULL. */
+static const ProtobufCFieldDescriptor *find_field(const ProtobufCMessageDescriptor *type,
+                                                  const struct bytes *keys, struct bytes key)
+{
+    for (unsigned i = 0; i < type->n_fields; i++) {
+        if (bytes_equal(key, keys[i])) {
+            return &type->fields[i];
+        }
+    }
+    return NULL;
+}
+
 /* Adds the fields in the order of the map, which both formats allow. */
 static void add_packed_fields(struct protobuf_encoder *e, const ProtobufCMessageDescriptor *type,
                               struct reader *r, const struct bytes *keys)
 {
     add_json(e, "{");
     for (uint32_t left = read_map(r); left > 0 && r->err == ERR_OK; left--) {
-        struct bytes key = read_str(r, SIZE_MAX);
-        unsigned i = 0;
-        while (i < type->n_fields && !bytes_equal(key, keys[i])) {
-            i++;
-        }
-        if (i == type->n_fields) {
+        const ProtobufCFieldDescriptor *field = find_field(type, keys, read_str(r, SIZE_MAX));
+        if (field == NULL) {
             reader_fail(r, ERR_INVALID);
         } else {
-            add_packed_field(e, &type->fields[i], r);
+            add_packed_field(e, field, r);
         }
     }
     add_json(e, "}");
@@ -376,6 +399,8 @@ enum err protobuf_encoder_finish(struct protobuf_encoder *e, struct spool *out)
     for (size_t i = 0; i < splice_count(e); i++) {
         const struct splice *splice = splice_at(e, i);
         const enum err err = spool_add(out, output_range(e, start, splice->offset));
+        /* A script can make the table refer to the destination, which cannot be moved into
+         * itself. */
         if (splice->spool != out) {
             spool_move(out, splice->spool);
         }

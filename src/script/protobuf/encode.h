@@ -19,7 +19,7 @@ struct protobuf_encoder {
     struct buffer out;     /* output, excluding the contents of spools */
     struct buffer splices; /* array of spools and their positions in out */
     size_t spliced_bytes;  /* total size of those spools */
-    unsigned depth;
+    unsigned depth;        /* number of messages that have begun and not ended */
 };
 
 void protobuf_encoder_close(struct protobuf_encoder *e);
@@ -34,8 +34,9 @@ void protobuf_encode_elements(lua_State *L, struct protobuf_encoder *e,
 
 enum { PROTOBUF_PACKED_FIELDS_MAX = 8 };
 /* Like protobuf_encode_elements(), but reads a MessagePack array of maps, so that no Lua values are
- * created. The elements must have only scalar fields, and keys holds the map key of each. Errors:
- * INVALID, for example if the value of a bytes field is not a string. */
+ * created. ("Packed" does not refer to the packed fields of Protocol Buffers.) The elements must
+ * have only scalar fields, and keys holds the map key of each, in the order of the descriptor.
+ * Errors: INVALID, for example if the value of a bytes field is not a string. */
 enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
                                 struct bytes elements, const struct bytes *keys);
 

@@ -40,13 +40,16 @@ enum err spool_reserve(struct spool *s, size_t size)
 {
     budget_subtract(s->account, s->reserved_bytes);
     s->reserved_bytes = 0;
-    if (size > 0 && s->size + size > SPOOL_BYTES_MAX) {
+    if (size == 0) {
+        return ERR_OK;
+    }
+    if (s->size + size > SPOOL_BYTES_MAX) {
         return ERR_TOO_LARGE;
     }
-    /* The allowance for small messages must not let a large one grow in small steps. */
+    /* A small message is exempt from the account's limit. Smallness is judged by the whole spool,
+     * so that a large message cannot grow in small steps. */
     bool is_small = s->size + size <= BUDGET_SMALL_BYTES;
-    if (size > 0 && !is_small &&
-        (size > budget_headroom(s->account) || budget_is_exceeded(s->account))) {
+    if (!is_small && (size > budget_headroom(s->account) || budget_is_exceeded(s->account))) {
         return ERR_BUSY;
     }
     budget_add(s->account, size);
@@ -68,7 +71,7 @@ enum err spool_add(struct spool *s, struct bytes data)
     memcpy(block->data, data.data, data.size);
     STAILQ_INSERT_TAIL(&s->blocks, block, link);
     s->size += data.size;
-    s->reserved_bytes -= data.size;
+    s->reserved_bytes -= data.size; /* The block takes over this part of the charge. */
     return ERR_OK;
 }
 

@@ -36,22 +36,29 @@ static int clear(lua_State *L)
     return 0;
 }
 
+/* Creates and registers the metatable. Stack: [-0, +1]. */
+static void push_new_metatable(lua_State *L)
+{
+    static const luaL_Reg methods[] = {{"clear", clear}, {NULL, NULL}};
+    /* A script that could reach the metatable could run its own finalizer without a budget.
+     * luaL_newlib() stores false for a NULL function, and that __metatable hides the table. */
+    static const luaL_Reg metamethods[] = {{"__gc", clear}, {"__metatable", NULL}, {NULL, NULL}};
+    luaL_newlib(L, metamethods);
+    luaL_newlib(L, methods);
+    lua_setfield(L, -2, "__index");
+    /* Any step above can run out of memory. The table is registered last, so that later buffers
+     * cannot get an incomplete one. */
+    lua_pushvalue(L, -1);
+    lua_setfield(L, LUA_REGISTRYINDEX, METATABLE);
+}
+
 struct text_buffer *text_buffer_push(lua_State *L, struct budget_account *account)
 {
     struct text_buffer *b = lua_newuserdatauv(L, sizeof *b, 0);
     *b = (struct text_buffer){.charge.account = account};
     if (luaL_getmetatable(L, METATABLE) == LUA_TNIL) {
-        /* The table is registered last, so that running out of memory cannot leave it incomplete. */
-        static const luaL_Reg methods[] = {{"clear", clear}, {NULL, NULL}};
-        /* A script that could reach the metatable could run its own finalizer without a budget. */
-        static const luaL_Reg metamethods[] = {
-            {"__gc", clear}, {"__metatable", NULL}, {NULL, NULL}};
         lua_pop(L, 1);
-        luaL_newlib(L, metamethods);
-        luaL_newlib(L, methods);
-        lua_setfield(L, -2, "__index");
-        lua_pushvalue(L, -1);
-        lua_setfield(L, LUA_REGISTRYINDEX, METATABLE);
+        push_new_metatable(L);
     }
     lua_setmetatable(L, -2);
     return b;
