@@ -24,9 +24,11 @@ static int call_metamethod(lua_State *L)
     return lua_pcall(L, 2, 1, 0) == LUA_OK ? 1 : lua_error(L);
 }
 
+/* Tells the preemption timer which thread is running. Only apps are preempted, and their states are
+ * recognized by their allocator. */
 static void switch_to(lua_State *L)
 {
-    if (lua_getallocf(L, NULL) == memory_resize) { /* Only apps are preempted. */
+    if (lua_getallocf(L, NULL) == memory_resize) {
         preempt_switch(L);
     }
 }
@@ -54,7 +56,7 @@ void concat_dispatch(lua_State *L)
     lua_State *helper = lua_newthread(L);
     lua_insert(L, -2);
     lua_pushvalue(L, -4);
-    lua_pushvalue(L, -4);
+    lua_pushvalue(L, -4); /* left, right, helper, metamethod, left, right */
     lua_pushcfunction(helper, call_metamethod);
     lua_xmove(L, helper, 3);
 
@@ -63,7 +65,7 @@ void concat_dispatch(lua_State *L)
     switch_to(helper);
     const int status = lua_resume(helper, L, 3, &results);
     switch_to(L);
-    lua_xmove(helper, L, 1);
+    lua_xmove(helper, L, 1); /* left, right, helper, result or error */
     restore_collector(L, was_running);
     if (status != LUA_OK) {
         lua_error(L);

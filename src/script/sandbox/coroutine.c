@@ -7,6 +7,8 @@
 #include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 
+/* A <close> handler can close another coroutine. Lua counts only the C calls of each thread, so it
+ * would not stop that recursion before the C stack overflows. */
 enum { NESTED_CLOSES_MAX = 30 };
 
 static struct task *running_task(lua_State *L)
@@ -26,7 +28,28 @@ static void nest_push(struct task *task, lua_State *co)
 
 /* ---- resume ---------------------------------------------------------------------------------- */
 
+/* In this section, is_wrap is true for a function from coroutine.wrap, which raises errors, and
+ * false for coroutine.resume, which returns a boolean before the results or the error. */
+
 static int on_resumed(lua_State *L, int status, lua_KContext is_wrap);
+
+/* Raises the error of a wrapped coroutine, which is on top of L. As in standard Lua, a coroutine
+ * that has failed is closed first. */
+static int raise_from_wrap(lua_State *L, struct task *task, lua_State *co, int status)
+{
+    /* A resume that was refused, as at the limit of the C stack, has not harmed the coroutine. */
+    if (lua_status(co) != LUA_OK && lua_status(co) != LUA_YIELD) {
+        status = preempt_close_thread(task, co); /* A <close> handler may replace the error. */
+        lua_pop(L, 1);
+        lua_xmove(co, L, 1);
+    }
+    if (status != LUA_ERRMEM && lua_type(L, -1) == LUA_TSTRING) {
+        luaL_where(L, 1); /* prepend the caller's location */
+        lua_insert(L, -2);
+        lua_concat(L, 2);
+    }
+    return lua_error(L);
+}
 
 /* Transfers the results or error of co to its resumer L. */
 static int transfer_results(lua_State *L, lua_State *co, int status, int results, bool is_wrap)
@@ -44,22 +67,11 @@ static int transfer_results(lua_State *L, lua_State *co, int status, int results
         return is_wrap ? results : results + 1;
     }
     lua_xmove(co, L, 1); /* error object; LUA_MINSTACK guarantees space */
-    if (task->raising) {
+    if (task->raising) { /* The task is being killed, and must not catch the error. */
         return lua_error(L);
     }
     if (is_wrap) {
-        /* A resume that was refused, as at the limit of the C stack, has not harmed the coroutine. */
-        if (lua_status(co) != LUA_OK && lua_status(co) != LUA_YIELD) {
-            status = preempt_close_thread(task, co); /* A <close> handler may replace the error. */
-            lua_pop(L, 1);
-            lua_xmove(co, L, 1);
-        }
-        if (status != LUA_ERRMEM && lua_type(L, -1) == LUA_TSTRING) {
-            luaL_where(L, 1); /* prepend the caller's location */
-            lua_insert(L, -2);
-            lua_concat(L, 2);
-        }
-        return lua_error(L);
+        return raise_from_wrap(L, task, co, status);
     }
     task_check_catch(L);
     lua_pushboolean(L, 0);
@@ -72,14 +84,18 @@ static int run_coroutine(lua_State *L, lua_State *co, int arguments, bool is_wra
 {
     struct task *task = running_task(L);
     struct script_host *host = task->app->host;
-    bool blocks = !lua_isyieldable(L);
-    task->blocked += blocks;
+    /* To suspend the task, L must pass on the yield of co. If L cannot yield, the task cannot be
+     * suspended while co runs. */
+    const uint32_t blocking_frames = lua_isyieldable(L) ? 0 : 1;
+    task->blocked += blocking_frames;
     preempt_enter(task, co);
     int results = 0;
     int status = lua_resume(co, L, arguments, &results);
     preempt_enter(task, L);
-    task->blocked -= blocks;
+    task->blocked -= blocking_frames;
     if (status == LUA_YIELD && host->yield != YIELD_USER) {
+        /* This yield is meant for the scheduler, so it is passed on, and co remains in
+         * task->nest. */
         thread_set(co, THREAD_WAITING, true);
         return lua_yieldk(L, 0, is_wrap, on_resumed);
     }
@@ -103,6 +119,8 @@ static const char *const state_names[] = {[CO_RUNNING] = "running",
                                           [CO_NORMAL] = "normal",
                                           [CO_DEAD] = "dead"};
 
+/* Returns the state that coroutine.status reports. A thread that only the scheduler may resume, or
+ * that is being closed, is "normal", so that a script can neither resume nor close it. */
 static enum co_state get_state(lua_State *L, lua_State *co)
 {
     if (co == L) {
@@ -120,6 +138,7 @@ static enum co_state get_state(lua_State *L, lua_State *co)
         if (lua_getstack(co, 0, &frame)) {
             return CO_NORMAL;
         }
+        /* A coroutine that has not started has its function on the stack. */
         return lua_gettop(co) == 0 ? CO_DEAD : CO_SUSPENDED;
     default:
         return CO_DEAD;
@@ -228,7 +247,7 @@ static int co_close(lua_State *L)
         return luaL_error(L, "cannot close a %s coroutine", state_names[state]);
     }
     struct task *task = running_task(L);
-    if (task->blocked >= NESTED_CLOSES_MAX) { /* Lua counts only the C calls of each thread. */
+    if (task->blocked >= NESTED_CLOSES_MAX) { /* Each close in progress counts as one. */
         return luaL_error(L, "C stack overflow");
     }
     if (preempt_close_thread(task, co) == LUA_OK) {

@@ -40,6 +40,7 @@ static int join_upvalues(lua_State *L)
     return call_original(L);
 }
 
+/* Like getinfo, but omits the field `func` unless the script has defined that function. */
 static int get_info(lua_State *L)
 {
     call_original(L);
@@ -89,6 +90,7 @@ int debug_open(lua_State *L)
                                          {NULL, NULL}};
     luaopen_debug(L);
     lua_newtable(L);
+    /* The new library receives only the originals that are listed, which are then wrapped. */
     for (const luaL_Reg *f = functions; f->name != NULL; f++) {
         lua_getfield(L, -2, f->name);
         lua_setfield(L, -2, f->name);

@@ -39,7 +39,7 @@ const char *display_push_masked_with(lua_State *L, struct bytes text, int list_i
     return replace_with_text(L, masked);
 }
 
-/* Returns a string argument as secrets_append_line() shows it. */
+/* abridge(text) -> the text as one line of limited length, with the app's secrets masked */
 static int abridge(lua_State *L)
 {
     size_t size;

@@ -12,8 +12,8 @@ static bool is_killed(lua_State *L)
     return task != NULL && task->raising;
 }
 
-/* Completes a protected call. The stack holds `below` slots, then either true and the results or
- * the error. */
+/* Completes a protected call. The stack holds `below` slots that are not returned, then the value
+ * true, and then the results or the error. */
 static int finish_pcall(lua_State *L, int status, lua_KContext below)
 {
     if (status == LUA_OK || status == LUA_YIELD) {
@@ -41,7 +41,8 @@ static int guard_pcall(lua_State *L)
     return finish_pcall(L, status, 0);
 }
 
-/* Upvalue: the script's handler. */
+/* Message handler of xpcall. Calls the script's handler, which is the upvalue, unless the task is
+ * being killed. */
 static int call_handler(lua_State *L)
 {
     if (is_killed(L)) {
@@ -77,12 +78,12 @@ int guard_setmetatable(lua_State *L)
         return luaL_error(L, "cannot change a protected metatable");
     }
     lua_settop(L, 2);
-    /* Lua finalizes an object only if __gc is present at this moment. The key keeps its slot, so
-     * restoring the field cannot fail. */
+    /* Lua finalizes an object only if __gc is present when the metatable is set, so the field is
+     * removed for that moment. The key keeps its slot, so restoring the field cannot fail. */
     lua_pushliteral(L, "__gc");
     lua_pushvalue(L, 3);
     bool has_finalizer = type == LUA_TTABLE && lua_rawget(L, 2) != LUA_TNIL;
-    if (has_finalizer) {
+    if (has_finalizer) { /* object, metatable, "__gc", finalizer */
         lua_pushvalue(L, 3);
         lua_pushnil(L);
         lua_rawset(L, 2);
@@ -90,7 +91,7 @@ int guard_setmetatable(lua_State *L)
     lua_pushvalue(L, 2);
     lua_setmetatable(L, 1);
     if (has_finalizer) {
-        lua_rawset(L, 2);
+        lua_rawset(L, 2); /* restores __gc */
     }
     lua_settop(L, 1);
     return 1;

@@ -1,6 +1,8 @@
 /* Module searchers for require. The order is: built-in modules, the bundled script's private
- * modules, Lua source files on package.path, the substitutes of moonkeeper.runtime.compat, and C
- * modules if enabled. */
+ * modules, and Lua source files on package.path. C modules cannot be loaded.
+ *
+ * A substitute is the version of a third-party module that moonkeeper.runtime.compat provides. It
+ * is used if the app lacks the module, and may also replace the app's own version. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>
@@ -72,7 +74,8 @@ static int search_embedded(lua_State *L)
             return 2;
         }
     }
-    /* The remedy precedes the list of paths, whose end may be cut off. */
+    /* require joins the messages of all searchers, and the end of a long error may be cut off. The
+     * hint about C modules is therefore given here, before the list of files from search_path(). */
     lua_pushfstring(L,
                     "no built-in module '%s'\n\t"
                     "C modules cannot be loaded; use a library in pure Lua, or run a program with "
@@ -122,7 +125,8 @@ static bool push_substitute(lua_State *L, int source)
 
 /* Pushes the loader of the module in argument 1 and the file name, and returns true. Returns false
  * if the file cannot be read, and describes the first timeout in `timeout`.
- * Stack: [-0, +0], or these two values on top. Raises: syntax error. */
+ * Stack: [-0, +0] on failure. On success, temporary values remain below the two results.
+ * Raises: syntax error. */
 static bool push_file_loader(lua_State *L, const char *file, struct errmsg *timeout)
 {
     struct bytes text;
@@ -134,7 +138,8 @@ static bool push_file_loader(lua_State *L, const char *file, struct errmsg *time
     if (e != ERR_OK) {
         return false;
     }
-    /* Lua code could read the file again, which would invalidate the borrowed text. */
+    /* The text is borrowed until the file is read again. The Lua code that looks for a substitute
+     * could do that, so the text is copied first. */
     text = bytes_of(lua_pushlstring(L, (const char *)text.data, text.size), text.size);
     if (!push_substitute(L, lua_gettop(L)) && modules_compile(L, file, text) != LUA_OK) {
         luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1), file,
@@ -149,11 +154,10 @@ static bool push_file_loader(lua_State *L, const char *file, struct errmsg *time
 static bool push_relative_loader(lua_State *L, const char *file, struct errmsg *timeout)
 {
     const char *script = thread_app(L)->path, *slash = strrchr(script, '/');
-    size_t size = slash != NULL ? (size_t)(slash - script) + 1 : 0;
-    if (file[0] == '/' || size == 0) {
+    if (file[0] == '/' || slash == NULL) {
         return false;
     }
-    lua_pushlstring(L, script, size);
+    lua_pushlstring(L, script, (size_t)(slash - script) + 1); /* includes the slash */
     lua_pushstring(L, strncmp(file, "./", 2) == 0 ? file + 2 : file);
     lua_concat(L, 2);
     if (push_file_loader(L, lua_tostring(L, -1), timeout)) {
@@ -181,7 +185,10 @@ static int search_path(lua_State *L)
             return 2;
         }
         lua_pop(L, 1);
-        at += size + (at[size] == ';');
+        at += size;
+        if (*at == ';') {
+            at++;
+        }
     }
     if (push_substitute(L, 0)) {
         return 1;
@@ -203,8 +210,10 @@ static bool push_script_dir(lua_State *L, const char *script)
     }
     if (slash == NULL) {
         lua_pushliteral(L, ".");
+    } else if (slash == script) {
+        lua_pushliteral(L, "/");
     } else {
-        lua_pushlstring(L, script, (size_t)(slash - script) + (slash == script));
+        lua_pushlstring(L, script, (size_t)(slash - script));
     }
     return true;
 }

@@ -17,9 +17,13 @@ static bool has_ngx(struct bytes source, const char *suffix)
 {
     const uint8_t *at = source.data, *end = at + source.size;
     const size_t size = strlen(suffix);
-    while (at < end && (at = memmem(at, (size_t)(end - at), "ngx", 3)) != NULL) {
+    while (at < end) {
+        at = memmem(at, (size_t)(end - at), "ngx", strlen("ngx"));
+        if (at == NULL) {
+            return false;
+        }
         const bool is_name = at == source.data || !is_name_char(at[-1]);
-        at += 3;
+        at += strlen("ngx");
         while (at < end && isspace(*at)) {
             at++;
         }
@@ -30,14 +34,17 @@ static bool has_ngx(struct bytes source, const char *suffix)
     return false;
 }
 
+/* Returns true if the source appears to use `ngx` without testing whether it exists. */
 static bool needs_ngx(struct bytes source)
 {
+    /* What follows `ngx` in a test for its existence, such as `if ngx then`. */
     static const char *const tests[] = {"then", "and", "or", "==", "~=", ")"};
     if (!has_ngx(source, ".")) {
         return false;
     }
-    /* Such a file, as in pgmoon, chooses its sockets by phase. It uses LuaSocket unless its
-     * user asks for OpenResty's; see get_phase() in lua/moonkeeper/runtime/compat/openresty.lua. */
+    /* A file that chooses its sockets by phase, as in pgmoon, gets `ngx` even if it tests for it.
+     * It uses LuaSocket unless its user asks for OpenResty's; see get_phase() in
+     * lua/moonkeeper/runtime/compat/openresty.lua. */
     if (has_ngx(source, ".socket") && has_ngx(source, ".get_phase")) {
         return true;
     }

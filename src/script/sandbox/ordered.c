@@ -39,6 +39,7 @@ static int compare(const void *left, const void *right)
     return value_key_compare(&a->key, &b->key);
 }
 
+/* Reports that the order of an iteration may depend on addresses. */
 static void note_unordered_keys(lua_State *L)
 {
     const struct ordered_options *options = get_options(L);
@@ -65,6 +66,7 @@ static void sort_keys(lua_State *L, lua_Integer count)
             lua_rawseti(L, -2, last--);
         }
     }
+    /* A single key without a defined order is simply the last. */
     if (count - ordered > 1) {
         note_unordered_keys(L);
     }
@@ -113,6 +115,7 @@ static int iterate(lua_State *L)
     return 2;
 }
 
+/* Continuation for a __pairs metamethod that has yielded. */
 static int pairs_done(lua_State *L, int status, lua_KContext ctx)
 {
     (void)L;
@@ -173,8 +176,10 @@ static int ordered_next(lua_State *L)
             lua_rawget(L, 1);
             return 2;
         }
-        lua_pushnil(L); /* The keys without a defined order follow. */
+        lua_pushnil(L); /* No ordered key is left. */
     }
+    /* The key on top of the stack is k if k has no defined order, and otherwise nil. The search for
+     * the next such key continues from there, in table order. */
     for (; lua_next(L, 1) != 0; lua_pop(L, 1)) {
         if (!value_key_get(L, -2, &key.key)) {
             note_unordered_keys(L);

@@ -14,6 +14,36 @@
 #include "script/sandbox/ordered.h"
 #include "script/tasks/preempt.h"
 
+/* ---- changing a library ---------------------------------------------------------------------- */
+
+void sandbox_wrap(lua_State *L, const luaL_Reg *functions)
+{
+    for (const luaL_Reg *f = functions; f->name != NULL; f++) {
+        lua_getfield(L, -1, f->name);
+        lua_pushcclosure(L, f->func, 1);
+        lua_setfield(L, -2, f->name);
+    }
+}
+
+/* __index(table, key). Upvalue: the name of a module. */
+static int index_module(lua_State *L)
+{
+    lua_settop(L, 2);
+    modules_require(L, lua_tostring(L, lua_upvalueindex(1)));
+    lua_pushvalue(L, 2);
+    lua_gettable(L, -2);
+    return 1;
+}
+
+void sandbox_extend_lazily(lua_State *L, const char *module)
+{
+    lua_createtable(L, 0, 1);
+    lua_pushstring(L, module);
+    lua_pushcclosure(L, index_module, 1);
+    lua_setfield(L, -2, "__index");
+    lua_setmetatable(L, -2);
+}
+
 /* ---- base ------------------------------------------------------------------------------------ */
 
 /* Compile time can be quadratic in the source size, and hooks do not run in the compiler. The source
@@ -31,7 +61,7 @@ static int read_chunk(lua_State *L)
         lua_pushvalue(L, chunk);
         lua_call(L, 0, 1);
         if (!lua_isstring(L, -1)) {
-            return 1;
+            return 1; /* Lua's load takes nil as the end, and rejects any other value. */
         }
         lua_replace(L, text);
         data = lua_tolstring(L, text, &size);
@@ -67,6 +97,7 @@ static void wrap_chunk(lua_State *L)
  * Lua does not verify bytecode. Upvalue: Lua's load. */
 static int text_load(lua_State *L)
 {
+    /* Lua's load distinguishes an absent environment from nil. */
     bool has_env = !lua_isnone(L, 4);
     lua_settop(L, 4);
     wrap_chunk(L);
@@ -113,7 +144,9 @@ static int collect_garbage(lua_State *L)
 {
     enum { COLLECT, COUNT, STEP };
     static const char *const options[] = {"collect", "count", "step", NULL};
-    const bool may_collect = lua_gc(L, LUA_GCISRUNNING) == 1; /* See concat.c. */
+    /* While the collector is stopped, a collection must not be forced, because concat.c relies on
+     * that to keep the stack in place. */
+    const bool may_collect = lua_gc(L, LUA_GCISRUNNING) == 1;
     switch (luaL_checkoption(L, 1, "collect", options)) {
     case COUNT:
         lua_pushnumber(L, (lua_Number)thread_app(L)->memory.used_bytes / 1024.0);
@@ -172,6 +205,7 @@ static void disable_functions(lua_State *L, const struct disabled_function *disa
 
 /* ---- os, io ---------------------------------------------------------------------------------- */
 
+/* os.time(date?) on the simulated clock. Upvalue: the original os.time, which converts a date. */
 static int virtual_time(lua_State *L)
 {
     if (lua_gettop(L) > 0 && lua_istable(L, 1)) {
@@ -204,6 +238,7 @@ static int virtual_clock(lua_State *L)
     return 1;
 }
 
+/* A simulated node has no environment variables. */
 static int virtual_getenv(lua_State *L)
 {
     luaL_checkstring(L, 1);
@@ -214,18 +249,12 @@ static int virtual_getenv(lua_State *L)
 /* Installs simulated functions in the os table on top of the stack. Stack: [-0, +0]. */
 static void install_virtual_os(lua_State *L)
 {
-    static const struct {
-        const char *name;
-        lua_CFunction function;
-    } functions[] = {{"time", virtual_time},
-                     {"date", virtual_date},
-                     {"clock", virtual_clock},
-                     {"getenv", virtual_getenv}};
-    for (size_t i = 0; i < sizeof functions / sizeof functions[0]; i++) {
-        lua_getfield(L, -1, functions[i].name);
-        lua_pushcclosure(L, functions[i].function, 1);
-        lua_setfield(L, -2, functions[i].name);
-    }
+    static const luaL_Reg functions[] = {{"time", virtual_time},
+                                         {"date", virtual_date},
+                                         {"clock", virtual_clock},
+                                         {"getenv", virtual_getenv},
+                                         {NULL, NULL}};
+    sandbox_wrap(L, functions);
 }
 
 /* Registers the table on top of the stack as a global and in package.loaded. Stack: [-1, +0]. */
@@ -260,25 +289,6 @@ static void open_os(lua_State *L, bool simulated)
     lua_pop(L, 1);
 }
 
-/* __index(table, key). Upvalue: the name of a module. */
-static int index_module(lua_State *L)
-{
-    lua_settop(L, 2);
-    modules_require(L, lua_tostring(L, lua_upvalueindex(1)));
-    lua_pushvalue(L, 2);
-    lua_gettable(L, -2);
-    return 1;
-}
-
-void sandbox_extend_lazily(lua_State *L, const char *module)
-{
-    lua_createtable(L, 0, 1);
-    lua_pushstring(L, module);
-    lua_pushcclosure(L, index_module, 1);
-    lua_setfield(L, -2, "__index");
-    lua_setmetatable(L, -2);
-}
-
 static void open_io(lua_State *L)
 {
     static const struct disabled_function disabled[] = {
@@ -294,15 +304,6 @@ static void open_io(lua_State *L)
     disable_functions(L, disabled);
     sandbox_extend_lazily(L, "moonkeeper.runtime.compat.io");
     register_library(L, LUA_IOLIBNAME);
-}
-
-/* Libraries for LuaJIT use this global. */
-static void open_unpack(lua_State *L)
-{
-    lua_getglobal(L, LUA_TABLIBNAME);
-    lua_getfield(L, -1, "unpack");
-    lua_setglobal(L, "unpack");
-    lua_pop(L, 1);
 }
 
 /* ---- math ------------------------------------------------------------------------------------ */
@@ -336,17 +337,19 @@ static void open_math(lua_State *L)
     lua_pushcclosure(L, random_seed, 1);
     lua_pushvalue(L, -1);
     lua_setfield(L, -3, "randomseed");
-    lua_call(L, 0, 0);
+    lua_call(L, 0, 0); /* replaces the seed that luaopen_math() has chosen */
     lua_pop(L, 1);
 }
 
-void sandbox_wrap(lua_State *L, const luaL_Reg *functions)
+/* ---- the whole environment ------------------------------------------------------------------- */
+
+/* Libraries for LuaJIT use this global. */
+static void open_unpack(lua_State *L)
 {
-    for (const luaL_Reg *f = functions; f->name != NULL; f++) {
-        lua_getfield(L, -1, f->name);
-        lua_pushcclosure(L, f->func, 1);
-        lua_setfield(L, -2, f->name);
-    }
+    lua_getglobal(L, LUA_TABLIBNAME);
+    lua_getfield(L, -1, "unpack");
+    lua_setglobal(L, "unpack");
+    lua_pop(L, 1);
 }
 
 /* Lua names a function in a traceback by searching the loaded modules in table order, which differs
@@ -381,7 +384,7 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 1);
     luaL_requiref(L, LUA_COLIBNAME, coroutine_open, 1);
     luaL_requiref(L, LUA_DBLIBNAME, debug_open, 1);
-    lua_pop(L, 5);
+    lua_pop(L, 5); /* string, table, utf8, coroutine and debug */
     open_math(L);
     open_os(L, simulated);
     open_io(L);
@@ -389,7 +392,8 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     modules_open(L, app);
     shell_open(L);
     if (simulated) {
-        /* The code of an eval is part of the test. */
+        /* The order of pairs varies with the seed, to expose scripts that depend on it. The code of
+         * an eval is part of the test, so it gets the sorted order. */
         const uint64_t seed =
             app->kind == SCRIPT_APP_EVAL ? 0 : thread_app(L)->host->options.order_seed;
         ordered_open(

@@ -8,6 +8,7 @@
 #include "script/sandbox/sandbox.h"
 #include "script/tasks/task.h"
 
+/* Continuation of call_shell(). Returns all results. */
 static int on_finished(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -27,13 +28,14 @@ static int call_shell(lua_State *L, const char *name)
     return lua_gettop(L);
 }
 
-static void require_waitable(lua_State *L, const char *name, const char *instead)
+/* Raises an error if the task cannot block. `equivalent` is the mk function with the same limit. */
+static void require_waitable(lua_State *L, const char *name, const char *equivalent)
 {
     if (!task_can_wait(L)) {
         luaL_error(L,
                    "%s, like %s, cannot block across a C-call boundary (table.sort, require, a "
                    "metamethod called from C, ...)",
-                   name, instead);
+                   name, equivalent);
     }
 }
 
@@ -42,7 +44,7 @@ static int os_execute(lua_State *L)
 {
     luaL_optstring(L, 1, NULL);
     lua_settop(L, 1);
-    if (!lua_isnil(L, 1)) {
+    if (!lua_isnil(L, 1)) { /* Without a command, the call only asks whether a shell exists. */
         require_waitable(L, "os.execute", "mk.exec.run");
     }
     return call_shell(L, "execute");

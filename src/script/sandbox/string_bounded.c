@@ -10,8 +10,9 @@
 #include "script/sandbox/sandbox.h"
 #include "script/tasks/preempt.h"
 
-/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the time of one
- * call, whatever the size of the subject. */
+/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the work that
+ * preempt_call_units() allows one call, whatever the size of the subject. A "unit" in this file is
+ * the unit of that function. */
 enum { STEPS_FAST_MAX = 1000000, STEPS_PER_UNIT = 2 };
 /* Each byte of a subject can be a match, and replacing it costs much more than a step. */
 enum { GSUB_FAST_BYTES_MAX = 32 << 10 };
@@ -132,7 +133,11 @@ static uint64_t count_quoted_control_bytes(lua_State *L)
     uint64_t count = 0;
     int argument = 1;
     /* Every conversion except %% takes one argument, and %q has no modifiers. */
-    for (; at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL; at += 2) {
+    for (; at < end; at += 2) {
+        at = memchr(at, '%', (size_t)(end - at));
+        if (at == NULL) {
+            break;
+        }
         if (at + 1 == end) {
             break; /* The standard function reports the error. */
         }
@@ -159,11 +164,13 @@ static int format(lua_State *L)
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
-/* Short-circuits empty strings, for which the standard version would still loop count times. */
+/* rep(text, count, separator?). Returns an empty result at once, because the standard version would
+ * still loop count times. */
 static int rep(lua_State *L)
 {
-    if (lua_type(L, 1) == LUA_TSTRING && lua_rawlen(L, 1) + lua_rawlen(L, 3) == 0 &&
-        lua_type(L, 3) != LUA_TNUMBER) {
+    const bool is_text_empty = lua_type(L, 1) == LUA_TSTRING && lua_rawlen(L, 1) == 0;
+    /* The raw length of a number is 0, but as a separator it is converted to its digits. */
+    if (is_text_empty && lua_rawlen(L, 3) == 0 && lua_type(L, 3) != LUA_TNUMBER) {
         lua_settop(L, 1);
         return 1;
     }

@@ -35,6 +35,7 @@ static void swap(lua_State *L, lua_Integer i, lua_Integer j)
     lua_seti(L, 1, j);
 }
 
+/* Restores the max-heap in elements 1 to last, in which only `parent` may be out of place. */
 static void sift_down(lua_State *L, lua_Integer parent, lua_Integer last)
 {
     while (2 * parent <= last) {
@@ -55,11 +56,15 @@ static int sort(lua_State *L)
 {
     const lua_Integer count = lua_istable(L, 1) ? luaL_len(L, 1) : 0;
     const bool has_valid_order = lua_isnoneornil(L, 2) || lua_isfunction(L, 2);
+    /* The original is deterministic for a short list, and raises an error in the other two
+     * cases. */
     if (count <= SHORT_LIST_MAX || count >= INT_MAX || !has_valid_order) {
         return lua_tocfunction(L, lua_upvalueindex(1))(L);
     }
     lua_settop(L, 2);
-    if (precedes(L, 1, 1)) { /* A real node notices this mistake in nearly every long list. */
+    /* Lua's quicksort rejects a comparison such as <= in nearly every long list. A heapsort would
+     * not notice it, and the test would hide an error that occurs on a real node. */
+    if (precedes(L, 1, 1)) {
         return luaL_error(L, "invalid order function for sorting");
     }
     for (lua_Integer parent = count / 2; parent >= 1; parent--) {
