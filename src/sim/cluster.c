@@ -34,8 +34,8 @@ struct cluster {
     struct http_servers *http_servers;
     struct script_actions *actions;
     struct sim_clients *clients;
-    struct membership members; /* initial */
-    raft_id ids[SIM_NET_HOSTS_MAX];
+    struct membership members;      /* initial */
+    raft_id ids[SIM_NET_HOSTS_MAX]; /* member ID of each host's current disk */
     char names[SIM_NET_HOSTS_MAX][16];
     char addresses[SIM_NET_HOSTS_MAX][32];
     struct sim_process *hosts[SIM_NET_HOSTS_MAX];
@@ -83,7 +83,8 @@ struct cluster_options cluster_defaults(uint64_t seed)
     };
 }
 
-static void name_hosts(struct cluster *c, struct membership *members)
+/* Assigns each host its name, ID and address, and adds all but the spares to members. */
+static void assign_identities(struct cluster *c, struct membership *members)
 {
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         snprintf(c->names[i], sizeof c->names[i], "n%u", i + 1);
@@ -106,6 +107,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
     ASSERT(kv.size > 0);
     struct rng rng;
     rng_seed(&rng, world_next_seed(c->world));
+    /* Boot clocks are unrelated, whereas wall clocks differ by up to ten seconds. */
     const uint64_t boot_us = rng_range(&rng, 1000 * MS, 1000000 * (uint64_t)MS);
     const int64_t wall_ms = (int64_t)rng_range(&rng, 1700000000000, 1700000010000);
     struct sim_process_options options = {
@@ -221,7 +223,7 @@ struct cluster *cluster_new(const struct cluster_options *options)
     c->programs = sim_programs_new();
     c->http_servers = http_servers_new();
     c->actions = script_actions_new(c->world);
-    name_hosts(c, &c->members);
+    assign_identities(c, &c->members);
     for (uint32_t i = 0; i < hosts; i++) {
         make_host(c, i, &c->members);
     }
@@ -256,6 +258,7 @@ bool cluster_run(struct cluster *c, uint64_t duration_us)
     return world_run_until(c->world, world_now_us(c->world) + duration_us);
 }
 
+/* Returns NULL if the host has no running node. */
 static const struct node *running_node(const struct cluster *c, uint32_t host)
 {
     return sim_process_node(c->hosts[host]);
@@ -288,6 +291,7 @@ raft_term cluster_term(const struct cluster *c)
     return term;
 }
 
+/* Returns true if the leader is not paused and has committed an entry of its own term. */
 static bool leader_is_ready(const struct cluster *c, uint32_t leader)
 {
     if (leader == CLUSTER_NO_HOST || sim_process_paused(c->hosts[leader])) {
@@ -322,6 +326,7 @@ bool cluster_is_member(const struct cluster *c, uint32_t host)
     return cluster_member(c, host) != NULL;
 }
 
+/* Returns true if all members that are running and not paused have applied the index. */
 static bool all_applied(const struct cluster *c, raft_index index)
 {
     for (uint32_t i = 0; i < c->hosts_count; i++) {
@@ -357,9 +362,11 @@ bool cluster_has_converged(const struct cluster *c)
     const struct state_hash hash = state_hash(node_state(running_node(c, leader)));
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         const struct node *n = running_node(c, i);
-        if (n != NULL && cluster_is_member(c, i) &&
-            (node_last_applied(n) != last || raft_last_index(node_raft(n)) != last ||
-             !state_hash_equal(state_hash(node_state(n)), hash))) {
+        if (n == NULL || !cluster_is_member(c, i)) {
+            continue;
+        }
+        if (node_last_applied(n) != last || raft_last_index(node_raft(n)) != last ||
+            !state_hash_equal(state_hash(node_state(n)), hash)) {
             return false;
         }
     }
@@ -409,6 +416,12 @@ void cluster_heal(struct cluster *c)
     }
 }
 
+/* Rounds up, so that the timeout is neither shortened nor 0. */
+static void write_timeout_ms(struct buffer *params, uint64_t timeout_us)
+{
+    write_u64(params, timeout_us / MS + 1);
+}
+
 static void ignore_reply(void *ctx, const struct node_reply *reply)
 {
     (void)ctx;
@@ -424,7 +437,7 @@ void cluster_transfer(struct cluster *c, uint32_t host, uint32_t target)
     } else {
         write_text(&params, c->names[target]);
     }
-    write_u64(&params, c->options.raft.transfer_timeout_us / 1000 + 1);
+    write_timeout_ms(&params, c->options.raft.transfer_timeout_us);
     sim_process_call(c->hosts[host], bytes_of_string("transfer"), buffer_bytes(&params),
                      ignore_reply, NULL);
     buffer_close(&params);
@@ -434,25 +447,10 @@ void cluster_request_snapshot(struct cluster *c, uint32_t host, uint64_t timeout
 {
     struct buffer params = {0};
     write_array(&params, 1);
-    write_u64(&params, timeout_us / 1000 + 1);
+    write_timeout_ms(&params, timeout_us);
     sim_process_call(c->hosts[host], bytes_of_string("snapshot"), buffer_bytes(&params),
                      ignore_reply, NULL);
     buffer_close(&params);
-}
-
-void cluster_set_live(struct cluster *c, void (*live)(void *ctx, const char *line), void *ctx)
-{
-    timeline_set_live(c->timeline, live, ctx);
-}
-
-void cluster_show_scripts(struct cluster *c)
-{
-    timeline_for_scripts(c->timeline);
-}
-
-void cluster_timeline(struct cluster *c, uint32_t lines_max, struct buffer *out)
-{
-    timeline_print(c->timeline, lines_max, out);
 }
 
 /* ---- members -------------------------------------------------------------------------------- */
@@ -472,7 +470,7 @@ static bool send_change_request(struct cluster *c, uint32_t through, struct clus
     if (change.kind == CLUSTER_ADD) {
         write_text(&params, c->addresses[change.host]);
     }
-    write_u64(&params, change.timeout_us / 1000 + 1);
+    write_timeout_ms(&params, change.timeout_us);
     bool sent = sim_process_call(c->hosts[through], bytes_of_string(change_methods[change.kind]),
                                  buffer_bytes(&params), reply, ctx);
     buffer_close(&params);
@@ -528,6 +526,23 @@ void cluster_wipe(struct cluster *c, uint32_t host)
         sim_process_disable_bootstrap(c->hosts[host]);
     }
     safety_reset_disk(c->safety, host);
+}
+
+/* ---- timeline and checks --------------------------------------------------------------------- */
+
+void cluster_set_live(struct cluster *c, void (*live)(void *ctx, const char *line), void *ctx)
+{
+    timeline_set_live(c->timeline, live, ctx);
+}
+
+void cluster_show_scripts(struct cluster *c)
+{
+    timeline_for_scripts(c->timeline);
+}
+
+void cluster_timeline(struct cluster *c, uint32_t lines_max, struct buffer *out)
+{
+    timeline_print(c->timeline, lines_max, out);
 }
 
 void cluster_note(struct cluster *c, uint32_t host, const char *format, ...)

@@ -27,7 +27,7 @@ struct cluster_options {
     bool keys;       /* authenticate peers by key, as with TLS */
     bool bootstrap;  /* run the bootstrap protocol instead of starting preconfigured */
     struct raft_options raft;
-    bool datagrams;
+    bool datagrams; /* use the datagram mode of sim_net.h */
     struct sim_net_rule net;
     struct sim_disk_rule disk;
     uint64_t segment_bytes;
@@ -113,7 +113,8 @@ bool cluster_run(struct cluster *c, uint64_t duration_us);
 /* Runs until a leader has committed its no-op entry. Returns its host, or CLUSTER_NO_HOST on
  * timeout. */
 uint32_t cluster_await_leader(struct cluster *c, uint64_t timeout_us);
-/* Runs until a new client write has been applied on all running members. */
+/* Runs until a new client write has been applied on all running members that are not paused.
+ * Returns false on a timeout or a violation, as does the next function. */
 bool cluster_await_progress(struct cluster *c, uint64_t timeout_us);
 /* Runs until cluster_has_converged() is true. */
 bool cluster_await_convergence(struct cluster *c, uint64_t timeout_us);
@@ -145,12 +146,13 @@ struct cluster_change {
     uint32_t host;
     uint64_t timeout_us;
 };
-/* Requests a membership change via host `through` and runs the simulation until that host
- * replies. */
+/* Requests a membership change via host `through` and runs the simulation until that host replies.
+ * Returns the error of the reply, UNREACHABLE if the host cannot take the request, or ERR_COUNT if
+ * a violation stops the simulation first. */
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change);
 /* Like cluster_change(), but does not wait for the reply. */
 void cluster_request_change(struct cluster *c, uint32_t through, struct cluster_change change);
-/* Replaces the disk of a stopped host with an empty disk. */
+/* Replaces the disk of a stopped host with an empty disk, and gives the host a new member ID. */
 void cluster_wipe(struct cluster *c, uint32_t host);
 
 /* Adds a line to the timeline. */

@@ -13,8 +13,8 @@ enum { FIRST_CAPACITY = 64 };
 struct events {
     struct world *world;
     struct sim_event *ring;
-    uint64_t capacity; /* power of two */
-    uint64_t begin, end;
+    uint64_t capacity;   /* power of two */
+    uint64_t begin, end; /* numbers of the retained events: [begin, end) */
 };
 
 struct events *events_new(struct world *w)
@@ -54,6 +54,7 @@ static void grow(struct events *e)
     e->capacity = capacity;
 }
 
+/* Makes room for one event. At the limit, this discards the oldest event. */
 static void reserve_slot(struct events *e)
 {
     if (e->end - e->begin == EVENTS_KEPT_MAX) {

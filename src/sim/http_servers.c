@@ -11,9 +11,9 @@
 enum { FIRST_CAPACITY = 16, STATUS_OK = 200, STATUS_UNAVAILABLE = 503 };
 
 struct server {
-    struct http_server_rule rule; /* owns url, body and fields */
+    struct http_server_rule rule; /* owns its url; its body and fields point into the slices */
     struct slice body, fields;
-    uint32_t statuses_used; /* statuses used so far */
+    uint32_t statuses_used; /* position in rule.statuses, which stops at the end */
     LIST_ENTRY(server) link;
 };
 
@@ -58,12 +58,20 @@ void http_servers_free(struct http_servers *all)
     free(all);
 }
 
+static struct server *find_exact(const struct http_servers *all, const char *url)
+{
+    struct server *s;
+    LIST_FOREACH (s, &all->servers, link) {
+        if (strcmp(s->rule.url, url) == 0) {
+            return s;
+        }
+    }
+    return NULL;
+}
+
 void http_servers_define(struct http_servers *all, const struct http_server_rule *rule)
 {
-    struct server *old = LIST_FIRST(&all->servers);
-    while (old != NULL && strcmp(old->rule.url, rule->url) != 0) {
-        old = LIST_NEXT(old, link);
-    }
+    struct server *old = find_exact(all, rule->url);
     struct server *s = NEW(struct server);
     s->rule = *rule;
     s->rule.url = alloc_string(rule->url);
@@ -81,7 +89,7 @@ void http_servers_define(struct http_servers *all, const struct http_server_rule
     }
 }
 
-static struct server *find_server(const struct http_servers *all, const char *url)
+static struct server *find_longest_prefix(const struct http_servers *all, const char *url)
 {
     struct server *best = NULL, *s;
     size_t best_size = 0;
@@ -97,7 +105,7 @@ static struct server *find_server(const struct http_servers *all, const char *ur
 
 const struct http_server_rule *http_servers_find(const struct http_servers *all, const char *url)
 {
-    const struct server *s = find_server(all, url);
+    const struct server *s = find_longest_prefix(all, url);
     return s != NULL ? &s->rule : NULL;
 }
 
@@ -110,6 +118,7 @@ enum http_outcome http_servers_pick_outcome(const struct http_server_rule *rule,
     if (!rng_chance(rng, rule->failure_rate)) {
         return HTTP_REPLIED;
     }
+    /* All outcomes after HTTP_REPLIED are failures. */
     return (enum http_outcome)rng_range(rng, HTTP_REPLIED + 1, HTTP_OUTCOME_COUNT);
 }
 
@@ -155,7 +164,7 @@ static void call_handler(const struct mock_handler *handler, uint64_t number,
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
                               enum http_outcome outcome, uint64_t now_us)
 {
-    struct server *s = find_server(all, request->url);
+    struct server *s = find_longest_prefix(all, request->url);
     ASSERT(s != NULL); /* Servers can be replaced but never removed. */
     int status = 0;
     bool is_served = outcome == HTTP_REPLIED || outcome == HTTP_REPLY_LOST;
@@ -229,7 +238,7 @@ void http_servers_write_response(const struct http_servers *all, uint64_t number
                                       .body = bytes_of_string("<html>simulated failure</html>\n")});
         return;
     }
-    const struct server *s = find_server(all, r->url);
+    const struct server *s = find_longest_prefix(all, r->url);
     ASSERT(s != NULL);
     write_http_reply(out, &(struct http_reply){
                               .status = r->status,

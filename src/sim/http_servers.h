@@ -74,6 +74,7 @@ void http_servers_define(struct http_servers *all, const struct http_server_rule
 /* Returns the rule matching url, or NULL. Valid until the next http_servers_define(). */
 const struct http_server_rule *http_servers_find(const struct http_servers *all, const char *url);
 
+/* Decides the outcome of a request from a host, according to the faults of the rule. */
 enum http_outcome http_servers_pick_outcome(const struct http_server_rule *rule, uint32_t host,
                                             struct rng *rng);
 
@@ -83,8 +84,8 @@ struct http_incoming {
     struct bytes fields, body;
     int error_status; /* the response for HTTP_ERROR; 0 for 503 */
 };
-/* Records a request, selects its response status (0 if there is no response) and returns the
- * request number. */
+/* Records a request and returns its number. If the server processes the request and has a handler,
+ * calls the handler. Otherwise selects the response status, which is 0 if there is no response. */
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
                               enum http_outcome outcome, uint64_t now_us);
 /* If the request's handler is still running, registers the waiter and returns true. */
@@ -92,6 +93,7 @@ bool http_servers_await(struct http_servers *all, uint64_t number, struct http_w
 /* Supplies a handler's response. Returns false if the request is not waiting for one. */
 bool http_servers_resolve(struct http_servers *all, uint64_t number,
                           const struct http_reply *response);
+/* Records that the response has reached the client; see http_received.replied. */
 void http_servers_mark_delivered(struct http_servers *all, uint64_t number);
 /* Appends the encoded response to a recorded request. */
 void http_servers_write_response(const struct http_servers *all, uint64_t number,

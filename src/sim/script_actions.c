@@ -16,6 +16,8 @@
 #include "wire/writer.h"
 
 enum { FIRST_CAPACITY = 64, US_PER_MS = 1000 };
+/* The parameters of the request cluster_call are [member ID, topic, payload, timeout_ms]. */
+enum { CLUSTER_CALL_TIMEOUT_INDEX = 3 };
 
 struct script_actions {
     struct world *world;
@@ -99,6 +101,7 @@ struct call_fault script_actions_fault(const struct script_actions *all, uint64_
 
 /* ---- points ---------------------------------------------------------------------------------- */
 
+/* Passes the description of a point to the observer, if there is one. */
 static void submit_take(const struct script_actions *all, uint64_t number, struct buffer *input)
 {
     if (all->observer.submit != NULL) {
@@ -111,7 +114,8 @@ static void submit_take(const struct script_actions *all, uint64_t number, struc
     buffer_close(input);
 }
 
-/* Reports the first point of the newest action, and returns its number. */
+/* Reports the first point of the newest action, and returns its number. The first point is "after"
+ * for an action that takes no time. */
 static uint64_t announce(const struct script_actions *all, const char *mock)
 {
     const struct script_action *a = script_actions_at(all, all->count);
@@ -136,6 +140,7 @@ static uint64_t announce(const struct script_actions *all, const char *mock)
     return all->count;
 }
 
+/* Reports a later point of an action. */
 static void notify(const struct script_actions *all, uint64_t number, const char *point)
 {
     const struct script_action *a = script_actions_at(all, number);
@@ -234,6 +239,7 @@ uint64_t script_actions_begin_socket(struct script_actions *all, struct script_a
     struct script_action *a = add_action(all, origin, ACTION_SOCKET);
     action_add_call(&a->what, bytes_of_string(what->call));
     action_add_subject(&a->what, bytes_of_string(what->address));
+    /* The subject omits trailing white space and control characters, such as a line ending. */
     struct bytes text = what->data;
     while (text.size > 0 && text.data[text.size - 1] <= ' ') {
         text.size--;
@@ -315,12 +321,15 @@ uint64_t script_actions_begin_request(struct script_actions *all,
     a->what = what;
     a->ttl_ms = find_longest_ttl_ms(params.args);
     char level[16];
-    /* A local read involves no other node, and a blocking read is expected to time out. */
-    if (params.args.size > 0 && !what.is_blocking &&
+    /* Only a call that can be lost gets a timeout. A local read involves no other node, and a
+     * blocking read is expected to time out. */
+    const bool is_command_or_query = params.args.size > 0;
+    if (is_command_or_query && !what.is_blocking &&
         strcmp(view_text(params.options, "read", level, sizeof level), "local") != 0) {
         a->timeout_us = request_timeout_us(view_get(params.options, "timeout_ms"));
     } else if (strcmp(request->method, "cluster_call") == 0) {
-        a->timeout_us = request_timeout_us(view_at(slice_bytes(request->params), 3));
+        a->timeout_us =
+            request_timeout_us(view_at(slice_bytes(request->params), CLUSTER_CALL_TIMEOUT_INDEX));
     }
     return announce(all, "");
 }

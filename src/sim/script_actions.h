@@ -113,10 +113,13 @@ uint64_t script_actions_begin_file(struct script_actions *all, struct script_act
 uint64_t script_actions_begin_request(struct script_actions *all,
                                       struct script_action_origin origin,
                                       const struct script_request *request);
+/* Records that a script has acquired or released a lease. */
 void script_actions_add_lease(struct script_actions *all, struct script_action_origin origin,
                               const char *name, bool is_held);
 
+/* Returns the fault to inject, whose kind is CALL_FAULT_NONE if the test has set none. */
 struct call_fault script_actions_fault(const struct script_actions *all, uint64_t number);
+/* Notes that the action has reached its point "effect", and calls the observer. */
 void script_actions_on_effect(struct script_actions *all, uint64_t number);
 void script_actions_set_status(struct script_actions *all, uint64_t number, int status);
 /* Notes that the reply has been queued for the script. Only the first reply counts. */

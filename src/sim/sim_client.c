@@ -10,11 +10,13 @@
 #include "wire/writer.h"
 
 enum { VALUE_MAX = 64, KEY_BYTES = 16, REGISTERS_MAX = 64, NAME_BYTES = 16 };
+/* Probability that a new operation picks a random host instead of the previous one. */
+#define HOST_CHANGE_CHANCE 0.2
 
-/* A client's pending operation. */
+/* A client's pending operation. The version of a register is the log index of its last set. */
 struct operation {
     uint32_t number; /* ID in the history */
-    uint32_t key;
+    uint32_t key;    /* number of the register */
     bool is_get;
     uint64_t invoked_us;
     raft_index floor; /* newest register version observed before invocation */
@@ -25,23 +27,23 @@ struct client {
     struct sim_clients *all;
     uint32_t number;
     bool busy;
-    uint64_t attempt; /* current attempt ID */
-    uint32_t attempts;
-    uint32_t host; /* most recently used host */
+    uint64_t attempt_id; /* identifies the current attempt and its timer; 0 between operations */
+    uint32_t attempts_count; /* of the current operation */
+    uint32_t host;           /* most recently used host */
     /* Current operation. */
     struct operation operation;
-    bool keyed;
-    const char *read; /* read consistency mode */
-    uint64_t sequence;
+    bool keyed;        /* a set with an idempotency key, which may be retried */
+    const char *read;  /* read consistency mode */
+    uint64_t sequence; /* makes each value unique, so that it identifies its log entry */
     char value[VALUE_MAX];
-    uint8_t key[KEY_BYTES];
+    uint8_t idempotency_key[KEY_BYTES];
 };
 
 /* Context of a reply callback. */
 struct attempt {
     struct client *client;
-    uint64_t number;
-    uint32_t operation;
+    uint64_t id;
+    uint32_t operation; /* operation.number */
 };
 
 struct sim_clients {
@@ -53,7 +55,7 @@ struct sim_clients {
     struct rng rng;
     bool running;
     struct client *clients;
-    uint64_t attempts;
+    uint64_t last_attempt_id;
     raft_index newest[REGISTERS_MAX]; /* newest version seen by completed operations */
     struct history *history;
     struct buffer params;
@@ -61,7 +63,7 @@ struct sim_clients {
 };
 
 static void on_ready(void *ctx, uint64_t arg);
-static void on_timeout(void *ctx, uint64_t number);
+static void on_timeout(void *ctx, uint64_t attempt_id);
 static void send_attempt(struct client *c);
 
 /* ---- operations ------------------------------------------------------------------------------ */
@@ -105,7 +107,7 @@ static void begin_operation(struct client *c)
     o->is_get = rng_chance(&all->rng, all->options.gets);
     o->floor = all->newest[o->key];
     c->busy = true;
-    c->attempts = 0;
+    c->attempts_count = 0;
     c->sequence++;
     c->read = pick_read_mode(all, o);
     c->keyed = !o->is_get && rng_chance(&all->rng, all->options.keyed);
@@ -113,7 +115,7 @@ static void begin_operation(struct client *c)
              (int)all->options.value_bytes, 0u);
     for (size_t i = 0; i < KEY_BYTES; i += sizeof(uint64_t)) {
         uint64_t word = rng_next(&all->rng);
-        memcpy(c->key + i, &word, sizeof word);
+        memcpy(c->idempotency_key + i, &word, sizeof word);
     }
     record_invocation(c, o);
     send_attempt(c);
@@ -127,7 +129,7 @@ static void end_operation(struct client *c, enum history_outcome outcome, struct
     enum err e = history_return(all->history, o->number, outcome, value, world_now_us(all->world));
     ASSERT(e == ERR_OK);
     c->busy = false;
-    c->attempt = 0;
+    c->attempt_id = 0;
     if (outcome == HISTORY_UNKNOWN) {
         all->stats.unknown++;
     } else if (o->is_get) {
@@ -140,6 +142,7 @@ static void end_operation(struct client *c, enum history_outcome outcome, struct
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
+/* Encodes the request [machine, name, arguments, options] into all->params. */
 static void encode_params(struct client *c, const struct operation *o)
 {
     struct buffer *b = &c->all->params;
@@ -162,14 +165,17 @@ static void encode_params(struct client *c, const struct operation *o)
         write_map(b, c->keyed ? 2 : 1);
         if (c->keyed) {
             write_text(b, "idempotency_key");
-            write_bin(b, bytes_of(c->key, sizeof c->key));
+            write_bin(b, bytes_of(c->idempotency_key, sizeof c->idempotency_key));
         }
     }
     write_text(b, "timeout_ms");
     write_u64(b, c->all->options.timeout.max_us / 1000 + 1);
 }
 
-static void check_ordering(struct client *c, const struct operation *o)
+/* Checks that a completed operation is ordered after those that completed before it started, and
+ * records its version for later checks. A get may return the newest version that was known at its
+ * start, but a set must create a newer one. */
+static void check_and_record_version(struct client *c, const struct operation *o)
 {
     struct sim_clients *all = c->all;
     if (all->options.skip_order_check) {
@@ -196,7 +202,7 @@ static void on_set_reply(struct client *c)
                     "client %u received an acknowledgment for %s, but no node has applied it",
                     c->number, c->value);
     }
-    check_ordering(c, o);
+    check_and_record_version(c, o);
     end_operation(c, HISTORY_OK, (struct bytes){0});
 }
 
@@ -228,7 +234,7 @@ static void on_get_reply(struct client *c, struct bytes result)
                         (int)value.size, (const char *)value.data);
         }
     }
-    check_ordering(c, o);
+    check_and_record_version(c, o);
     end_operation(c, HISTORY_OK, value);
 }
 
@@ -238,20 +244,24 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     free(ctx);
     struct client *c = attempt.client;
     struct sim_clients *all = c->all;
-    const bool late = attempt.number != c->attempt;
-    if (!c->busy || attempt.operation != c->operation.number || (late && reply->err != ERR_OK)) {
+    if (!c->busy || attempt.operation != c->operation.number) {
         return;
     }
-    world_mix(all->world, attempt.number, (uint64_t)reply->err);
+    /* Any attempt can complete the operation, but only the current one can cause a retry. */
+    if (attempt.id != c->attempt_id && reply->err != ERR_OK) {
+        return;
+    }
+    world_mix(all->world, attempt.id, (uint64_t)reply->err);
     if (reply->err == ERR_OK && c->operation.is_get) {
         on_get_reply(c, reply->result);
     } else if (reply->err == ERR_OK) {
         on_set_reply(c);
     } else {
-        /* The request failed, so retry after a short delay. */
-        c->attempt = ++all->attempts;
+        /* A failure is handled like a timeout, after a short delay. The new ID invalidates the timer
+         * that is already running. */
+        c->attempt_id = ++all->last_attempt_id;
         world_after(all->world, sim_span_sample(all->options.pause, &all->rng), on_timeout, c,
-                    c->attempt);
+                    c->attempt_id);
     }
 }
 
@@ -259,32 +269,33 @@ static void send_attempt(struct client *c)
 {
     struct sim_clients *all = c->all;
     const struct operation *o = &c->operation;
-    if (c->attempts > 0 || rng_chance(&all->rng, 0.2)) {
+    if (c->attempts_count > 0 || rng_chance(&all->rng, HOST_CHANGE_CHANCE)) {
         c->host = (uint32_t)rng_range(&all->rng, 0, all->hosts_count);
     }
-    c->attempts++;
-    c->attempt = ++all->attempts;
+    c->attempts_count++;
+    c->attempt_id = ++all->last_attempt_id;
     all->stats.attempts++;
     encode_params(c, o);
     struct attempt *attempt = NEW(struct attempt);
-    *attempt = (struct attempt){.client = c, .number = c->attempt, .operation = o->number};
+    *attempt = (struct attempt){.client = c, .id = c->attempt_id, .operation = o->number};
     struct bytes method = bytes_of_string(o->is_get ? "query" : "propose");
     if (!sim_process_call(all->hosts[c->host], method, buffer_bytes(&all->params), on_reply,
                           attempt)) {
         free(attempt);
     }
     world_after(all->world, sim_span_sample(all->options.timeout, &all->rng), on_timeout, c,
-                c->attempt);
+                c->attempt_id);
 }
 
-static void on_timeout(void *ctx, uint64_t number)
+static void on_timeout(void *ctx, uint64_t attempt_id)
 {
     struct client *c = ctx;
-    if (!c->busy || number != c->attempt) {
+    if (!c->busy || attempt_id != c->attempt_id) {
         return;
     }
     const struct operation *o = &c->operation;
-    bool again = (o->is_get || c->keyed) && c->attempts < c->all->options.attempts_max;
+    /* A set without an idempotency key is not retried, because it could be applied twice. */
+    bool again = (o->is_get || c->keyed) && c->attempts_count < c->all->options.attempts_max;
     if (again) {
         send_attempt(c);
     } else {

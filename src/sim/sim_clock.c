@@ -4,6 +4,7 @@
 
 enum { MILLION = 1000000 };
 
+/* Returns the time since the reference point, as measured at the host's rate. */
 static uint64_t since_base_us(const struct sim_clock *c)
 {
     uint64_t passed = world_now_us(c->world) - c->base_true_us;
@@ -59,12 +60,14 @@ uint64_t sim_clock_true_us(const struct sim_clock *c, uint64_t boot_us)
     }
     uint64_t rate = (uint64_t)(MILLION + c->rate_ppm);
     uint64_t ahead = boot_us - c->base_boot_us;
-    if (ahead > UINT64_MAX / MILLION / 2) {
+    if (ahead > UINT64_MAX / MILLION / 2) { /* The calculation below could overflow. */
         return UINT64_MAX;
     }
+    /* This inverts since_base_us(), and rounds up so that the clock has reached boot_us by then. */
     return c->base_true_us + (ahead * MILLION + rate - 1) / rate;
 }
 
+/* Moves the reference point to the present, without changing what the clocks show. */
 static void rebase(struct sim_clock *c)
 {
     uint64_t passed = since_base_us(c);

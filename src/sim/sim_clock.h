@@ -31,8 +31,10 @@ void sim_clock_init(struct sim_clock *c, const struct world *world,
                     const struct sim_clock_setup *setup);
 const struct clock_port *sim_clock_port(const struct sim_clock *c);
 
+/* Returns the value of the boot clock. */
 uint64_t sim_clock_now_us(const struct sim_clock *c);
-/* Returns the earliest true time at which the boot clock reaches boot_us at its current rate. */
+/* Returns the earliest true time, from now on, at which the boot clock has reached boot_us at its
+ * current rate. UINT64_MAX means never, in both the argument and the result. */
 uint64_t sim_clock_true_us(const struct sim_clock *c, uint64_t boot_us);
 
 void sim_clock_set_rate(struct sim_clock *c, int32_t rate_ppm);

@@ -19,9 +19,17 @@ enum { SPAWN_US_MIN = 200, SPAWN_US_MAX = 3000 };
 enum { RELEASE_US_MIN = 100, RELEASE_US_MAX = 20000 };
 #define NEVER UINT64_MAX
 
+/* A pending wait() call. */
 struct waiter {
     uint64_t call;
     STAILQ_ENTRY(waiter) link;
+};
+
+enum child_state {
+    CHILD_STARTING, /* The start has been requested, and on_spawn() has not performed it yet. */
+    CHILD_RUNNING,
+    CHILD_CLEANUP, /* A cleanup command, which its sim_cleanup runs when it is triggered. */
+    CHILD_EXITED,  /* The child has exited or has failed to start. */
 };
 
 struct child {
@@ -31,21 +39,22 @@ struct child {
     uint64_t start_call;
     uint64_t action;            /* see script_actions.h */
     struct sim_program program; /* its output points into texts, until the run begins */
-    bool read[PROCESS_STREAMS];
-    uint64_t token;
+    bool is_captured[PROCESS_STREAMS];
+    uint64_t token; /* leader's fencing token, or 0 */
     /* Earlier of the two deadlines below, on the host's clock, or NEVER. */
     uint64_t deadline_us;
     uint64_t lease_until_us; /* leader lease expiry */
     uint64_t hold_until_us;  /* lock expiry, or 0 */
-    enum child_state { CHILD_STARTING, CHILD_RUNNING, CHILD_DEFERRED, CHILD_EXITED } state;
+    enum child_state state;
     struct process_scopes scopes;
     struct sim_cleanup *cleanup; /* NULL for an ordinary process */
     bool has_started;
-    uint64_t run;    /* in sim_programs; valid if has_started */
-    uint64_t end_us; /* scheduled exit in true time, or NEVER */
-    int status;      /* scheduled or actual exit status */
-    struct slice texts[PROCESS_STREAMS];
-    uint64_t read_call[PROCESS_STREAMS], wanted[PROCESS_STREAMS];
+    uint64_t run;                          /* in sim_programs; valid if has_started */
+    uint64_t end_us;                       /* scheduled exit in true time, or NEVER */
+    int status;                            /* scheduled or actual exit status */
+    struct slice texts[PROCESS_STREAMS];   /* complete output of each stream */
+    uint64_t read_call[PROCESS_STREAMS];   /* pending read call, or 0 */
+    uint64_t read_offset[PROCESS_STREAMS]; /* position in the text at which that call reads */
     STAILQ_HEAD(, waiter) waiters;
     bool released;         /* free the record after exit */
     uint64_t release_call; /* pending release call, or 0 */
@@ -85,6 +94,8 @@ static struct child *find_child(struct sim_exec *exec, uint64_t id)
     return NULL;
 }
 
+/* Returns the child of a timer_key(), or NULL if the child has been freed or its node has
+ * exited. */
 static struct child *find_by_key(struct sim_process *p, uint64_t key)
 {
     struct sim_exec *exec = sim_scripts_exec(p->scripts);
@@ -94,8 +105,8 @@ static struct child *find_by_key(struct sim_process *p, uint64_t key)
     return find_child(exec, key & UINT32_MAX);
 }
 
-static void send_reply(struct sim_exec *exec, uint64_t call, enum err err, const char *message,
-                       struct buffer *result)
+static void send_reply_take(struct sim_exec *exec, uint64_t call, enum err err, const char *message,
+                            struct buffer *result)
 {
     script_host_reply(exec->host, call, err, message, slice_copy(buffer_bytes(result)));
     buffer_close(result);
@@ -103,21 +114,23 @@ static void send_reply(struct sim_exec *exec, uint64_t call, enum err err, const
 
 static void reply_error(struct sim_exec *exec, uint64_t call, enum err err, const char *message)
 {
-    send_reply(exec, call, err, message, &(struct buffer){0});
+    send_reply_take(exec, call, err, message, &(struct buffer){0});
 }
 
 static void reply_ok(struct sim_exec *exec, uint64_t call)
 {
-    send_reply(exec, call, ERR_OK, NULL, &(struct buffer){0});
+    send_reply_take(exec, call, ERR_OK, NULL, &(struct buffer){0});
 }
 
 /* ---- child lifecycle ------------------------------------------------------------------------- */
 
+/* Answers the pending read of a stream, if any, with data or with nil for the end of the stream.
+ * Leaves it pending while more output may come. */
 static void serve_reader(struct child *c, enum process_stream stream)
 {
-    uint64_t call = c->read_call[stream], from = c->wanted[stream];
-    size_t size = c->read[stream] ? c->texts[stream].size : 0;
-    const bool must_wait = from >= size && c->read[stream] && c->state != CHILD_EXITED;
+    uint64_t call = c->read_call[stream], from = c->read_offset[stream];
+    size_t size = c->is_captured[stream] ? c->texts[stream].size : 0;
+    const bool must_wait = from >= size && c->is_captured[stream] && c->state != CHILD_EXITED;
     if (call == 0 || must_wait) {
         return;
     }
@@ -129,7 +142,7 @@ static void serve_reader(struct child *c, enum process_stream stream)
     } else {
         write_nil(&result);
     }
-    send_reply(c->exec, call, ERR_OK, NULL, &result);
+    send_reply_take(c->exec, call, ERR_OK, NULL, &result);
 }
 
 static void reply_exit_status(struct child *c, uint64_t call)
@@ -140,7 +153,7 @@ static void reply_exit_status(struct child *c, uint64_t call)
     write_text(&result, "");
     script_actions_set_status(c->exec->process->options.actions, c->action, c->status);
     script_actions_on_reply(c->exec->process->options.actions, c->action, ERR_OK);
-    send_reply(c->exec, call, ERR_OK, NULL, &result);
+    send_reply_take(c->exec, call, ERR_OK, NULL, &result);
 }
 
 /* Removes the oldest waiter and returns its call, or 0 if there is none. */
@@ -206,6 +219,7 @@ static void exit_and_notify(struct child *c, int status)
     }
 }
 
+/* Timers cannot be canceled, so this ignores the timer of an exit that has been rescheduled. */
 static void on_exit_due(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
@@ -239,6 +253,7 @@ static void arm_deadline(struct child *c)
     }
 }
 
+/* Kills the child, unless its deadline has been extended since the timer was set. */
 static void on_deadline(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
@@ -282,6 +297,7 @@ static void apply_result(void *ctx, const struct sim_program *result)
         c->texts[i] = text;
         serve_reader(c, (enum process_stream)i);
     }
+    /* While a handler was running, a signal may already have scheduled an earlier exit. */
     if (end_us < c->end_us) {
         schedule_exit(c, end_us, code);
     }
@@ -320,19 +336,28 @@ static void refuse_start(struct child *c)
     reply_error(c->exec, c->start_call, ERR_NOT_FOUND, errmsg.text);
 }
 
+/* Fails the start of a child whose leader lease or lock has already expired. */
+static void refuse_overdue_start(struct child *c)
+{
+    c->state = CHILD_EXITED;
+    if (sim_clock_now_us(&c->exec->process->clock) < c->lease_until_us) {
+        reply_error(c->exec, c->start_call, ERR_FENCED, "the required lock was lost");
+    } else {
+        reply_error(c->exec, c->start_call, ERR_NOT_LEADER, "the lease has expired");
+    }
+}
+
 static void on_spawn(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
+    /* If the node is paused, sim_exec_resume() schedules the start again. */
     if (c == NULL || c->state != CHILD_STARTING || c->exec->process->paused) {
         return;
     }
     struct sim_exec *exec = c->exec;
     struct sim_process *p = exec->process;
     if (is_overdue(c)) {
-        c->state = CHILD_EXITED;
-        bool leased = sim_clock_now_us(&p->clock) < c->lease_until_us;
-        reply_error(exec, c->start_call, leased ? ERR_FENCED : ERR_NOT_LEADER,
-                    leased ? "the required lock was lost" : "the lease has expired");
+        refuse_overdue_start(c);
         return;
     }
     if (get_fault(c).kind == CALL_FAULT_REFUSE) {
@@ -342,10 +367,10 @@ static void on_spawn(void *ctx, uint64_t key)
     begin_run(c);
     struct buffer result = {0};
     write_u64(&result, sim_programs_run(p->options.programs, c->run)->number);
-    send_reply(exec, c->start_call, ERR_OK, NULL, &result);
+    send_reply_take(exec, c->start_call, ERR_OK, NULL, &result);
 }
 
-/* ---- port operations ------------------------------------------------------------------------- */
+/* ---- cleanup commands ------------------------------------------------------------------------ */
 
 static bool has_processes(void *ctx, uint64_t scope)
 {
@@ -366,6 +391,7 @@ static bool has_processes(void *ctx, uint64_t scope)
     return false;
 }
 
+/* Appends the description of a failed attempt to the command's output. */
 static void on_cleanup_failure(void *ctx, const char *line)
 {
     struct child *c = ctx;
@@ -383,18 +409,21 @@ static void on_cleanup_exit(void *ctx, int status)
     exit_and_notify(ctx, status);
 }
 
-static void defer_child(struct child *c, const struct process_spec *spec)
+/* Registers the child as a cleanup command. No process exists yet, so the reply has PID 0. */
+static void register_cleanup(struct child *c, const struct process_spec *spec)
 {
     const struct sim_cleanup_owner owner = {.ctx = c,
                                             .has_processes = has_processes,
                                             .on_failure = on_cleanup_failure,
                                             .on_exit = on_cleanup_exit};
-    c->state = CHILD_DEFERRED;
+    c->state = CHILD_CLEANUP;
     c->cleanup = sim_cleanup_new(c->exec->process, spec, &owner);
     struct buffer pid = {0};
     write_u64(&pid, 0);
-    send_reply(c->exec, c->start_call, ERR_OK, NULL, &pid);
+    send_reply_take(c->exec, c->start_call, ERR_OK, NULL, &pid);
 }
+
+/* ---- port operations ------------------------------------------------------------------------- */
 
 static bool has_free_slot(const struct sim_exec *exec)
 {
@@ -468,15 +497,16 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
                         .lease_until_us = spec->lease_until_us,
                         .hold_until_us = spec->hold_until_us};
     sim_command_init(&c->command, spec);
-    memcpy(c->read, spec->read, sizeof c->read);
+    memcpy(c->is_captured, spec->read, sizeof c->is_captured);
     STAILQ_INIT(&c->waiters);
     LIST_INSERT_HEAD(&exec->children, c, link);
     if (spec->cleanup.timeout_us != 0) {
-        defer_child(c, spec);
+        register_cleanup(c, spec);
         return;
     }
     c->action = script_actions_begin_program(
         p->options.actions, (struct script_action_origin){exec->host, p->options.host}, spec->argv);
+    /* The test may replace the definition before the child starts, so its output is copied. */
     c->texts[PROCESS_STDOUT] = slice_copy(program->output);
     c->texts[PROCESS_STDERR] = slice_copy(program->errors);
     c->program.output = slice_bytes(c->texts[PROCESS_STDOUT]);
@@ -504,7 +534,7 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
         reply_error(ctx, c->read_call[what.stream], ERR_CANCELED, "superseded by another read");
     }
     c->read_call[what.stream] = call;
-    c->wanted[what.stream] = what.offset;
+    c->read_offset[what.stream] = what.offset;
     serve_reader(c, what.stream);
 }
 
@@ -554,7 +584,7 @@ static void port_close_output(void *ctx, uint64_t id)
 static void port_signal(void *ctx, uint64_t id, int number)
 {
     struct child *c = find_child(ctx, id);
-    if (c != NULL && c->state == CHILD_DEFERRED) {
+    if (c != NULL && c->state == CHILD_CLEANUP) {
         sim_cleanup_trigger(c->cleanup);
     }
     if (c == NULL || c->state != CHILD_RUNNING) {
@@ -590,7 +620,7 @@ static void port_release(void *ctx, uint64_t call, uint64_t id)
     }
     c->released = true;
     c->release_call = call;
-    if (c->state == CHILD_DEFERRED) {
+    if (c->state == CHILD_CLEANUP) {
         sim_cleanup_trigger(c->cleanup);
         return;
     }
@@ -605,12 +635,14 @@ static void port_release(void *ctx, uint64_t call, uint64_t id)
     }
 }
 
+/* Applies a change of the lease or lock expiry. A later deadline needs no new timer, because
+ * on_deadline() sets one when it finds the child not yet overdue. */
 static void update_deadline(struct child *c)
 {
     uint64_t until_us = process_deadline_us(c->lease_until_us, c->hold_until_us);
     bool sooner = until_us < c->deadline_us;
     c->deadline_us = until_us;
-    if (c->state == CHILD_DEFERRED) {
+    if (c->state == CHILD_CLEANUP) {
         sim_cleanup_set_deadline(c->cleanup, until_us);
     } else if (sooner && c->state == CHILD_RUNNING) {
         arm_deadline(c);

@@ -20,7 +20,7 @@ static void on_finish(void *ctx, uint64_t generation)
     e->running = NULL;
     sim_fs_job_end(e->fs);
     schedule_next_job(e);
-    e->finished(e->ctx, job, e->started, sim_fs_syncs(e->fs) > e->syncs);
+    e->finished(e->ctx, job, e->started, sim_fs_syncs(e->fs) > e->syncs_before);
 }
 
 static void on_start(void *ctx, uint64_t generation)
@@ -39,7 +39,7 @@ static void on_start(void *ctx, uint64_t generation)
     }
     e->running = job;
     e->started++;
-    e->syncs = sim_fs_syncs(e->fs);
+    e->syncs_before = sim_fs_syncs(e->fs);
     sim_fs_job_begin(e->fs);
     job->run(job);
     if (e->tear && sim_fs_tear(e->fs)) {

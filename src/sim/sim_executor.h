@@ -14,8 +14,8 @@
 #include "sim/world.h"
 
 struct sim_disk_rule {
-    struct sim_span job;
-    double stall; /* chance that a job takes stall_extra longer */
+    struct sim_span job; /* duration of a job */
+    double stall;        /* chance that a job takes stall_extra longer */
     struct sim_span stall_extra;
 };
 
@@ -28,16 +28,16 @@ struct sim_executor {
     struct executor_port port;
     struct executor_job *first, *last; /* waiting */
     struct executor_job *running;
-    bool starting;        /* the next job's start is scheduled */
-    uint64_t generation;  /* incremented on reset to invalidate timers */
-    uint64_t started;     /* total jobs started on this host */
-    uint64_t syncs;       /* sync count before the running job */
-    uint64_t stall_until; /* earliest job completion time */
-    uint64_t slower_us;   /* extra latency per job */
-    bool tear;            /* call torn() partway through the next write */
+    bool starting;         /* the next job's start is scheduled */
+    uint64_t generation;   /* incremented on reset to invalidate timers */
+    uint64_t started;      /* total jobs started on this host */
+    uint64_t syncs_before; /* sync count before the running job */
+    uint64_t stall_until;  /* earliest job completion time */
+    uint64_t slower_us;    /* extra latency per job */
+    bool tear;             /* tear the write of the next job that writes, and then call torn() */
     void (*torn)(void *ctx);
-    /* Completion callback, which must run job->done() on the process's loop. synced is true if the
-     * job performed a successful sync. */
+    /* Completion callback, which must run job->done() on the process's loop. ordinal is the job's
+     * value of `started`. synced is true if the job performed a successful sync. */
     void (*finished)(void *ctx, struct executor_job *job, uint64_t ordinal, bool synced);
     void *ctx;
 };

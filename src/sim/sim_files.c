@@ -14,7 +14,9 @@
 #include "wire/file_reply.h"
 #include "wire/writer.h"
 
-enum { NAME_BYTES = 32 + 1, FILE_MODE = 0644, DIR_MODE = 0755 };
+/* The name of a file on the disk is a 128-bit hash in hexadecimal, and a NUL; see hash_path(). */
+enum { NAME_BYTES = 32 + 1 };
+enum { FILE_MODE = 0644, DIR_MODE = 0755 };
 
 /* Path attributes that the simulated disk lacks. Only the disk decides whether a file exists,
  * because a crash can undo a write or a removal. */
@@ -27,7 +29,7 @@ struct path_entry {
 };
 
 struct job {
-    struct executor_job job;
+    struct executor_job job; /* must be first, because callbacks cast it to struct job */
     struct sim_files *files;
     uint64_t call;
     uint64_t action; /* see script_actions.h */
@@ -52,7 +54,7 @@ struct sim_files {
     struct path_entry *entries; /* by path */
 };
 
-/* ---- disk jobs ------------------------------------------------------------------------------- */
+/* ---- file contents --------------------------------------------------------------------------- */
 
 /* Maps a path to its hash, because sim_fs does not support nested directories. */
 static void hash_path(const char *path, char out[NAME_BYTES])
@@ -89,6 +91,7 @@ static enum err read_file(const struct fs_port *fs, const char *name, struct buf
     return e;
 }
 
+/* Writes and syncs a temporary file, and renames it. The caller must sync the directory. */
 static enum err replace_file(const struct fs_port *fs, const char *name, struct bytes data)
 {
     char temp_name[NAME_BYTES + sizeof ".new"];
@@ -116,7 +119,8 @@ static enum err replace_file(const struct fs_port *fs, const char *name, struct 
     return e;
 }
 
-/* Performs the same steps as os/script_files.c, so that a crash can leave the same states. */
+/* Appends durably to a file of `size` bytes. Performs the same steps as os/script_files.c, so that
+ * a crash can leave the same states. */
 static enum err append_record(const struct fs_port *fs, struct fs_file *file, uint64_t size,
                               const struct job *job)
 {
@@ -124,6 +128,7 @@ static enum err append_record(const struct fs_port *fs, struct fs_file *file, ui
     size_t got;
     enum err e = ERR_OK;
     if (size == 0) {
+        /* The file may have just been created, and its name must be durable too. */
         e = fs->v->sync_dir(fs->ctx, ".");
     } else if (job->starts_line) {
         e = fs->v->read(file, size - 1, &last, 1, &got);
@@ -162,6 +167,8 @@ static enum err append_file(const struct fs_port *fs, const char *name, const st
     return e;
 }
 
+/* ---- paths and directories ------------------------------------------------------------------- */
+
 static struct path_entry *find_entry(const struct sim_files *f, struct bytes path)
 {
     struct path_entry *entry;
@@ -187,7 +194,11 @@ static struct path_entry *touch_entry(struct sim_files *f, struct bytes path)
 static bool is_dir(const struct sim_files *f, const char *path)
 {
     const struct path_entry *entry = find_entry(f, bytes_of_string(path));
-    return entry != NULL ? entry->is_dir : path[0] == 0 || strcmp(path, "/") == 0;
+    if (entry != NULL) {
+        return entry->is_dir;
+    }
+    /* The node's own directory and the root always exist. */
+    return path[0] == 0 || strcmp(path, "/") == 0;
 }
 
 /* Errors: NOT_FOUND, IO. */
@@ -205,6 +216,15 @@ static enum err get_file_size(const struct sim_files *f, const char *path, uint6
     return e;
 }
 
+/* Returns true unless the entry's file is known to be absent from the disk. */
+static bool may_exist_on_disk(const struct sim_files *f, const struct path_entry *entry)
+{
+    uint64_t size_bytes;
+    return get_file_size(f, entry->path, &size_bytes) != ERR_NOT_FOUND;
+}
+
+/* Returns the next slash after a position, or NULL. From the start of a path, this skips a leading
+ * slash, so each result is the end of the path of a parent. */
 static const char *next_slash(const char *after)
 {
     return strchr(after + 1, '/');
@@ -214,14 +234,14 @@ static bool has_file_as_parent(const struct sim_files *f, const char *path)
 {
     for (const char *slash = next_slash(path); slash != NULL; slash = next_slash(slash)) {
         const struct path_entry *parent = find_entry(f, bytes_of(path, (size_t)(slash - path)));
-        uint64_t size_bytes;
-        if (parent != NULL && !parent->is_dir &&
-            get_file_size(f, parent->path, &size_bytes) != ERR_NOT_FOUND) {
+        if (parent != NULL && !parent->is_dir && may_exist_on_disk(f, parent)) {
             return true;
         }
     }
     return false;
 }
+
+/* ---- disk jobs ------------------------------------------------------------------------------- */
 
 /* A simulated host starts without directories, so a write creates the parents of the file even if
  * its path is absolute. */
@@ -235,10 +255,13 @@ static enum err write_file(struct job *job, const char *name)
     const bool is_append = job->operation != FILES_WRITE;
     enum err e =
         is_append ? append_file(fs, name, job) : replace_file(fs, name, slice_bytes(job->data));
-    uint64_t size_bytes;
-    /* A failed append can leave a new, empty file. */
-    if (e != ERR_OK && !(is_append && get_file_size(f, job->path, &size_bytes) == ERR_OK)) {
-        return e;
+    if (e != ERR_OK) {
+        /* A failed append can leave a new, empty file, which needs its entries like any other. */
+        uint64_t size_bytes;
+        const bool has_left_file = is_append && get_file_size(f, job->path, &size_bytes) == ERR_OK;
+        if (!has_left_file) {
+            return e;
+        }
     }
     for (const char *slash = next_slash(job->path); slash != NULL; slash = next_slash(slash)) {
         touch_entry(f, bytes_of(job->path, (size_t)(slash - job->path)))->is_dir = true;
@@ -276,9 +299,10 @@ static const char *name_in_dir(const struct sim_files *f, const struct path_entr
     if (slash != NULL) {
         parent_size = slash == entry->path ? 1 : (size_t)(slash - entry->path);
     }
-    uint64_t size_bytes;
-    if (!bytes_is(bytes_of(entry->path, parent_size), dir) ||
-        (!entry->is_dir && get_file_size(f, entry->path, &size_bytes) == ERR_NOT_FOUND)) {
+    if (!bytes_is(bytes_of(entry->path, parent_size), dir)) {
+        return NULL;
+    }
+    if (!entry->is_dir && !may_exist_on_disk(f, entry)) {
         return NULL;
     }
     return slash != NULL ? slash + 1 : entry->path;
@@ -332,7 +356,7 @@ static enum err remove_file(struct job *job, const char *name)
             return err_format(&job->errmsg, ERR_IO, "Directory not empty");
         }
     }
-    removed->is_dir = false;
+    removed->is_dir = false; /* The entry now describes a file that is not on the disk. */
     return ERR_OK;
 }
 
@@ -426,7 +450,9 @@ static void ensure_disk(struct sim_files *f)
     }
     f->fs = sim_fs_new(world_next_seed(p->world), p->options.node.name);
     f->executor.fs = f->fs;
-    if (f->executor.world == NULL) { /* reinitializing would revive stale timers */
+    /* The executor survives a wipe. Initializing it again would reset its generation, and the
+     * timers of discarded jobs could become valid again. */
+    if (f->executor.world == NULL) {
         sim_executor_init(&f->executor, p->world, f->fs, &rule);
         f->executor.finished = on_finished;
         f->executor.ctx = f;
@@ -520,13 +546,13 @@ const struct files_port *sim_files_port(const struct sim_files *f)
     return &f->port;
 }
 
-void sim_files_crash(struct sim_files *f, bool host)
+void sim_files_crash(struct sim_files *f, bool is_host_crash)
 {
     if (f->fs == NULL) {
         return;
     }
     sim_executor_reset(&f->executor);
-    if (host) {
+    if (is_host_crash) {
         sim_fs_crash_host(f->fs);
     } else {
         sim_fs_crash_process(f->fs);

@@ -32,7 +32,7 @@ bool sim_files_used(const struct sim_files *f);
 struct sim_fs *sim_files_disk(struct sim_files *f);
 struct sim_executor *sim_files_executor(struct sim_files *f);
 /* Simulates a process or host crash. Pending calls receive no reply. */
-void sim_files_crash(struct sim_files *f, bool host);
+void sim_files_crash(struct sim_files *f, bool is_host_crash);
 /* Replaces the disk with an empty disk. */
 void sim_files_wipe(struct sim_files *f);
 

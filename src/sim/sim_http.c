@@ -14,8 +14,11 @@
 
 /* Latency of a failed connection attempt. */
 enum { REJECTION_US_MIN = 100, REJECTION_US_MAX = 3000 };
+/* Combined with the host index, distinguishes an arrival from other events in the trace hash. */
+enum { TRACE_ARRIVAL = 0x700 };
 
-/* An in-flight request, which may outlive the sending process. */
+/* A request on its way to the server. Its exchange owns it until it is sent. After that, it is
+ * freed by on_arrival(), and may outlive the exchange and the sending process. */
 struct sim_http_flight {
     struct sim_process *process; /* valid for the whole simulation */
     uint64_t key;                /* identifies the exchange, which may have finished */
@@ -24,17 +27,21 @@ struct sim_http_flight {
     char *method, *url;
     struct slice fields, body;
     enum http_outcome outcome;
-    uint64_t reply_us; /* response time; relative until sent, then absolute */
+    uint64_t round_trip_us; /* time from sending until the response, without injected faults */
+    uint64_t reply_us;      /* true time of the response; valid once sent */
     LIST_ENTRY(sim_http_flight) link;
 };
 
+/* A script's call, from the request until its reply or cancellation. */
 struct exchange {
     struct sim_http *http;
-    uint64_t number, call, action;
+    uint64_t number; /* unique within the incarnation */
+    uint64_t call;
+    uint64_t action;                /* see script_actions.h */
     struct sim_http_flight *flight; /* NULL once sent */
-    uint64_t received;              /* request number assigned on arrival */
+    uint64_t received;              /* number in http_servers, assigned on arrival */
     size_t reply_bytes_max;
-    uint64_t called_us, timeout_us; /* true time */
+    uint64_t called_us, deadline_us; /* true time */
     /* First step deferred while the process is paused. */
     enum step { STEP_NONE, STEP_SEND, STEP_REFUSE, STEP_REPLY, STEP_BREAK, STEP_TIMEOUT } deferred;
     LIST_ENTRY(exchange) link;
@@ -46,7 +53,7 @@ struct sim_http {
     struct script_host *host;
     struct rng rng;
     struct http_port port;
-    uint64_t numbers;
+    uint64_t last_number;
     LIST_HEAD(, exchange) exchanges;
 };
 
@@ -57,6 +64,7 @@ static struct world *get_world(const struct sim_http *http)
     return http->process->world;
 }
 
+/* Returns a timer key that identifies the exchange across incarnations. */
 static uint64_t timer_key(const struct exchange *exchange)
 {
     return exchange->http->incarnation << 32 | (exchange->number & UINT32_MAX);
@@ -97,6 +105,7 @@ static void exchange_free(struct exchange *exchange)
     free(exchange);
 }
 
+/* Replies to the script and frees the exchange. `reply` may be NULL. */
 static void finish_exchange(struct exchange *exchange, enum err err, const char *message,
                             struct buffer *reply)
 {
@@ -106,7 +115,7 @@ static void finish_exchange(struct exchange *exchange, enum err err, const char 
     exchange_free(exchange);
 }
 
-static void reply(struct exchange *exchange)
+static void deliver_response(struct exchange *exchange)
 {
     struct http_servers *servers = exchange->http->process->options.http_servers;
     struct buffer out = {0};
@@ -146,19 +155,19 @@ static void on_arrival(void *ctx, uint64_t arg)
         uint64_t now_us = world_now_us(p->world);
         uint64_t number =
             http_servers_receive(p->options.http_servers, &f->request, f->outcome, now_us);
-        world_mix(p->world, UINT64_C(0x700) | p->options.host, number);
+        world_mix(p->world, TRACE_ARRIVAL | p->options.host, number);
         if (exchange != NULL) {
             exchange->received = number;
         }
         script_actions_on_effect(p->options.actions, f->action);
     }
-    if (script_actions_fault(p->options.actions, f->action).kind == CALL_FAULT_LOSE_REPLY) {
-        exchange = NULL; /* The exchange will time out. */
-    }
-    if (exchange != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
-        schedule(exchange, f->reply_us, on_reply);
-    } else if (exchange != NULL && f->outcome != HTTP_NO_RESPONSE) {
-        schedule(exchange, f->reply_us, on_disconnect);
+    /* If the client hears nothing, the exchange will time out. */
+    const bool is_silent =
+        script_actions_fault(p->options.actions, f->action).kind == CALL_FAULT_LOSE_REPLY ||
+        f->outcome == HTTP_NO_RESPONSE;
+    if (exchange != NULL && !is_silent) {
+        const bool has_response = f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR;
+        schedule(exchange, f->reply_us, has_response ? on_reply : on_disconnect);
     }
     flight_free(f);
 }
@@ -190,13 +199,14 @@ static void send_request(struct exchange *exchange)
         f->outcome = HTTP_ERROR;
         f->request.error_status = fault.status;
     }
-    /* A slow reply must stay within the timeout, which includes the time to connect. */
+    /* The delay of a fault counts from the call, as the timeout does. A delay below the timeout
+     * therefore stays below it, however long connecting took. */
     const uint64_t delayed_us = exchange->called_us + fault.delay_us;
-    uint64_t arrival_us = now_us + f->reply_us / 2;
+    uint64_t arrival_us = now_us + f->round_trip_us / 2;
     if (fault.kind == CALL_FAULT_LATE) {
         arrival_us = max_u64(arrival_us, delayed_us);
     }
-    f->reply_us = max_u64(now_us + f->reply_us, delayed_us);
+    f->reply_us = max_u64(now_us + f->round_trip_us, delayed_us);
     exchange->flight = NULL;
     world_at(get_world(exchange->http), arrival_us, on_arrival, f, 0);
 }
@@ -211,7 +221,7 @@ static void run_step(struct exchange *exchange, enum step step)
         refuse(exchange);
         return;
     case STEP_REPLY:
-        reply(exchange);
+        deliver_response(exchange);
         return;
     case STEP_BREAK:
         finish_exchange(exchange, ERR_UNREACHABLE,
@@ -222,7 +232,7 @@ static void run_step(struct exchange *exchange, enum step step)
     }
 }
 
-static void step(struct sim_process *p, uint64_t key, enum step what)
+static void run_or_defer_step(struct sim_process *p, uint64_t key, enum step what)
 {
     struct exchange *exchange = find_exchange(p, key);
     if (exchange == NULL) {
@@ -237,33 +247,35 @@ static void step(struct sim_process *p, uint64_t key, enum step what)
 
 static void on_send(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_SEND);
+    run_or_defer_step(ctx, key, STEP_SEND);
 }
 
 static void on_refusal(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_REFUSE);
+    run_or_defer_step(ctx, key, STEP_REFUSE);
 }
 
 static void on_reply(void *ctx, uint64_t key)
 {
     struct sim_process *p = ctx;
     const struct exchange *exchange = find_exchange(p, key);
+    /* If the server's handler is still running, this function is called again when it has
+     * returned. */
     const struct http_waiter waiter = {.resume = on_reply, .ctx = p, .key = key};
     if (exchange != NULL &&
         !http_servers_await(p->options.http_servers, exchange->received, waiter)) {
-        step(p, key, STEP_REPLY);
+        run_or_defer_step(p, key, STEP_REPLY);
     }
 }
 
 static void on_disconnect(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_BREAK);
+    run_or_defer_step(ctx, key, STEP_BREAK);
 }
 
 static void on_timeout(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_TIMEOUT);
+    run_or_defer_step(ctx, key, STEP_TIMEOUT);
 }
 
 void sim_http_resume(struct sim_http *http)
@@ -272,7 +284,9 @@ void sim_http_resume(struct sim_http *http)
          exchange = next) {
         next = LIST_NEXT(exchange, link);
         if (exchange->deferred != STEP_NONE) {
-            bool late = world_now_us(get_world(http)) >= exchange->timeout_us;
+            /* Only the first step was kept, so a timeout that fired during the pause is lost. The
+             * other steps end the exchange anyway, but sending would leave it without a timer. */
+            bool late = world_now_us(get_world(http)) >= exchange->deadline_us;
             enum step deferred =
                 exchange->deferred == STEP_SEND && late ? STEP_TIMEOUT : exchange->deferred;
             exchange->deferred = STEP_NONE;
@@ -338,7 +352,7 @@ static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
     p->watch->script_log(p->watch->ctx, p->options.host, line);
     struct exchange *exchange = NEW(struct exchange);
     exchange->http = http;
-    exchange->number = ++http->numbers;
+    exchange->number = ++http->last_number;
     exchange->call = call;
     exchange->action = script_actions_begin_http(
         p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec,
@@ -353,12 +367,12 @@ static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
     } else {
         uint64_t latency_us = sim_span_sample(rule->latency, &http->rng);
         uint64_t connect_us = rng_range(&http->rng, 0, latency_us / 2 + 1);
-        exchange->flight->reply_us = latency_us - connect_us; /* relative to the send time */
+        exchange->flight->round_trip_us = latency_us - connect_us;
         schedule(exchange, now_us + connect_us, on_send);
     }
     exchange->called_us = now_us;
-    exchange->timeout_us = now_us + spec->timeout_us;
-    schedule(exchange, exchange->timeout_us, on_timeout);
+    exchange->deadline_us = now_us + spec->timeout_us;
+    schedule(exchange, exchange->deadline_us, on_timeout);
 }
 
 static void port_cancel(void *ctx, uint64_t call)

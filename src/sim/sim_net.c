@@ -7,6 +7,7 @@
 #include "base/assert.h"
 #include "wire/raft_codec.h"
 
+/* Packets are identified by their index in sim_net.packets, which moves when it grows. */
 enum { NONE = UINT32_MAX };
 
 /* An in-flight frame or exit proof. */
@@ -14,23 +15,24 @@ struct packet {
     uint32_t link;
     uint32_t next; /* next in the link queue or free list */
     struct slice frame;
-    uint8_t bits[SIM_HASH_BYTES]; /* sender's incarnation hash, or the exit proof */
-    uint64_t until_us;            /* exit proof: retry deadline */
-    uint64_t disks;               /* datagram: disk_epoch() at send time */
+    /* Hash of the sender's incarnation or, in an exit proof, the secret itself. */
+    uint8_t incarnation[SIM_HASH_BYTES];
+    uint64_t until_us; /* exit proof: retry deadline */
+    uint64_t disks;    /* datagram: disk_epoch() at send time */
 };
 
 /* The path from one host to another and the sender's connection over it. */
 struct link {
     struct sim_net_rule rule;
     bool cut;
-    bool wanted;
-    bool up;
-    bool connecting;     /* an attempt to connect is scheduled */
-    uint64_t generation; /* connection generation; invalidates stale timers */
-    uint64_t receiver;   /* generation of the receiving process */
-    uint64_t last_arrival_us;
-    uint32_t head, tail;                        /* frames in order */
-    uint32_t due;                               /* number of queued frames delayed by a cut link */
+    bool wanted;              /* the receiver is in the sender's peer set */
+    bool up;                  /* the connection is established */
+    bool connecting;          /* an attempt to connect is scheduled */
+    uint64_t generation;      /* connection generation; invalidates stale timers */
+    uint64_t receiver;        /* generation of the process that accepted the connection */
+    uint64_t last_arrival_us; /* arrival time of the newest frame, which no later one may precede */
+    uint32_t head, tail;      /* frames in order */
+    uint32_t due;             /* number of queued frames delayed by a cut link */
     struct sim_net_drop drops[SIM_FRAME_COUNT]; /* at most one rule per type */
     uint32_t drops_count;
     struct sim_net_late delays[SIM_FRAME_COUNT];
@@ -43,9 +45,9 @@ enum { LINKS_MAX = SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX };
 struct net_host {
     struct sim_net_callbacks callbacks;
     bool up;
-    uint64_t generation;
-    uint8_t hash[SIM_HASH_BYTES];
-    uint64_t disk; /* incremented on each wipe */
+    uint64_t generation;          /* incremented when a process starts or exits */
+    uint8_t hash[SIM_HASH_BYTES]; /* incarnation of the current process */
+    uint64_t disk;                /* incremented on each wipe */
 };
 
 struct sim_net {
@@ -56,7 +58,7 @@ struct sim_net {
     struct link links[LINKS_MAX];
     struct packet *packets;
     uint32_t packets_count, packets_capacity;
-    uint32_t packets_free;
+    uint32_t packets_free; /* head of the free list, or NONE */
     struct sim_net_stats stats;
 };
 
@@ -88,7 +90,7 @@ static uint32_t link_of_arg(uint64_t arg)
     return (uint32_t)(arg % LINKS_MAX);
 }
 
-static bool link_arg_current(const struct sim_net *net, uint64_t arg)
+static bool is_link_arg_current(const struct sim_net *net, uint64_t arg)
 {
     return link_arg(net, link_of_arg(arg)) == arg;
 }
@@ -122,7 +124,8 @@ enum sim_frame sim_frame_by_name(const char *name)
     return type;
 }
 
-static bool is_dropped(struct sim_net *net, struct link *l, enum sim_frame type)
+/* Returns true if a drop rule discards this frame, and counts the drop against that rule. */
+static bool apply_drop_rules(struct sim_net *net, struct link *l, enum sim_frame type)
 {
     for (uint32_t i = 0; i < l->drops_count; i++) {
         struct sim_net_drop *drop = &l->drops[i];
@@ -184,16 +187,18 @@ static uint64_t sample_frame_latency(struct sim_net *net, const struct link *l, 
     return sample_latency(net, &l->rule);
 }
 
-/* Delivers the frame if the receiver is up, and frees the packet. */
+/* Frees the packet, and delivers its frame if `accepted` is set and the receiver is up. */
 static void deliver(struct sim_net *net, uint32_t i, bool accepted)
 {
+    /* The receiver may send frames, which can move the array, so the packet is copied. */
     struct packet packet = net->packets[i];
     net->packets[i].frame = (struct slice){0};
     packet_free(net, i);
     struct net_host *to = &net->hosts[link_to(packet.link)];
     if (accepted && to->up) {
         net->stats.delivered++;
-        to->callbacks.frame(to->callbacks.ctx, link_from(packet.link), packet.bits, packet.frame);
+        to->callbacks.frame(to->callbacks.ctx, link_from(packet.link), packet.incarnation,
+                            packet.frame);
     } else {
         net->stats.lost++;
     }
@@ -237,14 +242,17 @@ static void deliver_next(struct sim_net *net, struct link *l)
     if (l->head == NONE) {
         l->tail = NONE;
     }
-    deliver(net, i, l->receiver == net->hosts[link_to(net->packets[i].link)].generation);
+    const struct net_host *to = &net->hosts[link_to(net->packets[i].link)];
+    const bool is_same_receiver = l->receiver == to->generation;
+    deliver(net, i, is_same_receiver);
 }
 
+/* Each queued frame has one such timer, which delivers whichever frame is the oldest. */
 static void on_arrival(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     struct link *l = &net->links[link_of_arg(arg)];
-    if (!link_arg_current(net, arg)) {
+    if (!is_link_arg_current(net, arg)) {
         return;
     }
     if (l->cut) {
@@ -254,6 +262,7 @@ static void on_arrival(void *ctx, uint64_t arg)
     deliver_next(net, l);
 }
 
+/* Returns true if neither direction is cut. */
 static bool is_path_open(const struct sim_net *net, uint32_t link)
 {
     return !net->links[link].cut && !net->links[link_index(link_to(link), link_from(link))].cut;
@@ -290,7 +299,7 @@ static void on_connect(void *ctx, uint64_t arg)
     struct sim_net *net = ctx;
     uint32_t link = link_of_arg(arg);
     struct link *l = &net->links[link];
-    if (!link_arg_current(net, arg)) {
+    if (!is_link_arg_current(net, arg)) {
         return;
     }
     l->connecting = false;
@@ -349,7 +358,7 @@ static void close_connection(struct sim_net *net, uint32_t link)
 static void on_rejection(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    if (link_arg_current(net, arg)) {
+    if (is_link_arg_current(net, arg)) {
         close_connection(net, link_of_arg(arg));
     }
 }
@@ -359,7 +368,7 @@ static void on_connection_timeout(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t link = link_of_arg(arg);
-    if (!link_arg_current(net, arg) || !net->links[link].up) {
+    if (!is_link_arg_current(net, arg) || !net->links[link].up) {
         return;
     }
     struct link *l = &net->links[link];
@@ -373,7 +382,7 @@ static void on_connection_timeout(void *ctx, uint64_t arg)
 static void on_reset(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    if (link_arg_current(net, arg) && net->links[link_of_arg(arg)].up) {
+    if (is_link_arg_current(net, arg) && net->links[link_of_arg(arg)].up) {
         close_connection(net, link_of_arg(arg));
     }
 }
@@ -450,6 +459,8 @@ void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent)
             drop_queue(net, outgoing);
             outgoing->generation++;
         }
+        /* The peer learns of the exit from a reset. If none can reach it, its connection times
+         * out. */
         uint32_t back = link_index(peer, host);
         if (!net->links[back].up) {
             continue;
@@ -490,7 +501,7 @@ void sim_net_set_peers(struct sim_net *net, uint32_t host, uint32_t peers)
         }
         l->wanted = wanted;
         if (wanted) {
-            /* Frames from a previous incarnation must be delivered first. */
+            /* The queue serves one connection, so frames still in flight on the previous one are lost. */
             drop_queue(net, l);
             l->generation++;
             l->connecting = false;
@@ -517,7 +528,7 @@ static void send_datagram(struct sim_net *net, uint32_t link, enum sim_frame typ
         struct packet *packet = &net->packets[i];
         packet->frame = slice_ref(frame);
         packet->disks = disk_epoch(net, link);
-        memcpy(packet->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+        memcpy(packet->incarnation, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
         world_after(net->world, sample_frame_latency(net, l, type), on_datagram, net, i);
     }
 }
@@ -533,7 +544,7 @@ static void send_in_order(struct sim_net *net, uint32_t link, enum sim_frame typ
     uint32_t i = packet_new(net, link);
     struct packet *packet = &net->packets[i];
     packet->frame = slice_ref(frame);
-    memcpy(packet->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+    memcpy(packet->incarnation, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
     if (l->tail == NONE) {
         l->head = i;
     } else {
@@ -545,6 +556,7 @@ static void send_in_order(struct sim_net *net, uint32_t link, enum sim_frame typ
         l->last_arrival_us = arrival_us;
     }
     world_at(net->world, l->last_arrival_us, on_arrival, net, link_arg(net, link));
+    /* A connection cannot lose a single frame, so a loss resets it. */
     if (l->rule.loss > 0 && rng_chance(&net->rng, l->rule.loss)) {
         world_after(net->world, sample_latency(net, &l->rule), on_reset, net, link_arg(net, link));
     }
@@ -561,7 +573,7 @@ void sim_net_send(struct sim_net *net, uint32_t from, uint32_t to, struct slice 
     enum sim_frame type = sim_frame_classify(slice_bytes(frame));
     l->sent[type].frames++;
     l->sent[type].bytes += frame.size;
-    if (is_dropped(net, l, type)) {
+    if (apply_drop_rules(net, l, type)) {
         net->stats.lost++;
         return;
     }
@@ -580,8 +592,9 @@ static void on_exit_proof(void *ctx, uint64_t arg)
     uint32_t i = (uint32_t)arg;
     struct packet packet = net->packets[i];
     struct net_host *to = &net->hosts[link_to(packet.link)];
-    bool taken = to->up && is_path_open(net, packet.link) &&
-                 to->callbacks.exit_proof(to->callbacks.ctx, link_from(packet.link), packet.bits);
+    bool taken =
+        to->up && is_path_open(net, packet.link) &&
+        to->callbacks.exit_proof(to->callbacks.ctx, link_from(packet.link), packet.incarnation);
     uint64_t retry_us = sim_span_sample(net->options.reconnect_delay, &net->rng);
     if (!taken && world_now_us(net->world) + retry_us <= packet.until_us) {
         world_after(net->world, retry_us, on_exit_proof, net, i);
@@ -597,7 +610,7 @@ void sim_net_send_exit_proof(struct sim_net *net, uint32_t from, uint32_t to,
     uint32_t i = packet_new(net, link);
     struct packet *packet = &net->packets[i];
     packet->until_us = world_now_us(net->world) + keep_us;
-    memcpy(packet->bits, revealed, SIM_INCARNATION_BYTES);
+    memcpy(packet->incarnation, revealed, SIM_INCARNATION_BYTES);
     world_after(net->world, sample_latency(net, &net->links[link].rule), on_exit_proof, net, i);
 }
 

@@ -8,14 +8,15 @@
 #include "base/assert.h"
 #include "wire/writer.h"
 
-enum { FIRST_NUMBER = 1000, FIRST_CAPACITY = 16 };
+enum { FIRST_PID = 1000, FIRST_CAPACITY = 16 };
 
 struct definition {
-    struct sim_program program; /* owns its name and output */
+    struct sim_program program; /* owns its name; its output and errors point into the slices */
     struct slice output, errors;
     LIST_ENTRY(definition) link;
 };
 
+/* A call of sim_programs_allow_user(). */
 struct permission {
     uint32_t host;
     char *user;
@@ -27,7 +28,7 @@ struct sim_programs {
     size_t permissions_count;
     LIST_HEAD(, definition) definitions;
     struct sim_run *runs;
-    uint64_t count, capacity;
+    uint64_t count, capacity; /* of runs */
 };
 
 /* Copies a NULL-terminated list. NULL is an empty list. */
@@ -126,7 +127,8 @@ bool sim_programs_is_user_allowed(const struct sim_programs *all, uint32_t host,
     return false;
 }
 
-static struct definition *find(const struct sim_programs *all, uint32_t host, const char *name)
+static struct definition *find_definition(const struct sim_programs *all, uint32_t host,
+                                          const char *name)
 {
     struct definition *d;
     LIST_FOREACH (d, &all->definitions, link) {
@@ -139,7 +141,7 @@ static struct definition *find(const struct sim_programs *all, uint32_t host, co
 
 void sim_programs_define(struct sim_programs *all, const struct sim_program *program)
 {
-    struct definition *old = find(all, program->host, program->name);
+    struct definition *old = find_definition(all, program->host, program->name);
     struct definition *d = NEW(struct definition);
     d->program = *program;
     d->program.name = alloc_string(program->name);
@@ -157,14 +159,14 @@ void sim_programs_define(struct sim_programs *all, const struct sim_program *pro
 const struct sim_program *sim_programs_find(const struct sim_programs *all, uint32_t host,
                                             const char *name)
 {
-    const struct definition *d = find(all, host, name);
+    const struct definition *d = find_definition(all, host, name);
     if (d == NULL) {
-        d = find(all, SIM_EVERY_HOST, name);
+        d = find_definition(all, SIM_EVERY_HOST, name);
     }
     return d != NULL ? &d->program : NULL;
 }
 
-static char *join(const char *const *words)
+static char *join_words(const char *const *words)
 {
     struct buffer text = {0};
     for (size_t i = 0; words[i] != NULL; i++) {
@@ -185,9 +187,9 @@ uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host,
     ARRAY_MAKE_ROOM(all->runs, all->count, all->capacity, FIRST_CAPACITY);
     all->runs[all->count] =
         (struct sim_run){.host = host,
-                         .number = FIRST_NUMBER + all->count,
+                         .number = FIRST_PID + all->count,
                          .name = alloc_string(argv[0]),
-                         .arguments = join(argv + 1),
+                         .arguments = join_words(argv + 1),
                          .user = command->user != NULL ? alloc_string(command->user) : NULL,
                          .env = copy_strings((const char *const *)command->env),
                          .has_open_input = command->has_input,

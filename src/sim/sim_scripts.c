@@ -15,6 +15,8 @@
 /* Queue capacity, well above the pending request limit, and the maximum thread wakeup latency. */
 enum { REQUESTS_QUEUED_MAX = 1 << 16, WAKE_US_MAX = 50 };
 #define NEVER UINT64_MAX
+/* Combined with the host index, these distinguish the kinds of events in the trace hash. */
+enum { TRACE_RUN = 0x200, TRACE_LEADER_WORK = 0x300, TRACE_COMMIT = 0x400 };
 
 /* A request to the node that is recorded as an action and has not been answered. */
 struct recorded_request {
@@ -58,6 +60,8 @@ static void run_soon(struct sim_scripts *s)
     schedule_run(s, world_now_us(s->process->world) + rng_range(&s->rng, 0, WAKE_US_MAX));
 }
 
+/* Schedules the run that the script host has requested. It is never at the current time, so that
+ * simulated time advances even if a script is always ready. */
 static void run_when_due(struct sim_scripts *s)
 {
     uint64_t at_us = sim_clock_true_us(&s->process->clock, s->due_us);
@@ -95,12 +99,12 @@ static void on_run(void *ctx, uint64_t incarnation)
     }
     s->run_us = NEVER;
     if (p->paused) {
-        return;
+        return; /* sim_scripts_resume() schedules the next run. */
     }
     s->due_us = script_host_run(s->host);
     script_host_check(s->host);
     script_actions_on_run(p->options.actions, p->options.host);
-    world_mix(p->world, UINT64_C(0x200) | p->options.host, s->due_us);
+    world_mix(p->world, TRACE_RUN | p->options.host, s->due_us);
     report_queues(s);
     run_when_due(s);
 }
@@ -160,6 +164,18 @@ static struct recorded_request *find_recorded(const struct sim_scripts *s, uint6
     return NULL;
 }
 
+static struct recorded_request *find_recorded_by_action(const struct sim_scripts *s,
+                                                        uint64_t action)
+{
+    struct recorded_request *r;
+    LIST_FOREACH (r, &s->recorded, link) {
+        if (r->action == action) {
+            return r;
+        }
+    }
+    return NULL;
+}
+
 static void complete_recorded(struct sim_scripts *s, struct recorded_request *r, enum err err)
 {
     script_actions_on_reply(s->process->options.actions, r->action, err);
@@ -172,10 +188,7 @@ static void on_lost_call_due(void *ctx, uint64_t action)
 {
     struct sim_process *p = ctx;
     struct sim_scripts *s = p->scripts;
-    struct recorded_request *r = s != NULL ? LIST_FIRST(&s->recorded) : NULL;
-    while (r != NULL && r->action != action) {
-        r = LIST_NEXT(r, link);
-    }
+    struct recorded_request *r = s != NULL ? find_recorded_by_action(s, action) : NULL;
     if (r != NULL) {
         bool is_write = script_actions_at(p->options.actions, action)->what.kind == ACTION_WRITE;
         enum err err = is_write ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT;
@@ -185,7 +198,8 @@ static void on_lost_call_due(void *ctx, uint64_t action)
     }
 }
 
-/* Returns true, and schedules the timeout, if the request has this kind of loss. */
+/* Returns true, and schedules the timeout, if the test has injected this kind of loss into the
+ * request. r may be NULL. */
 static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
                        enum call_fault_kind loss)
 {
@@ -199,6 +213,8 @@ static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
     return true;
 }
 
+/* Called for each reply of the node. Advances the request's action, and returns false if an
+ * injected fault loses the reply. */
 static bool accepts_reply(void *ctx, uint64_t id, enum err err)
 {
     struct sim_scripts *s = ctx;
@@ -293,7 +309,7 @@ static int64_t log_wall_ms(void *ctx)
 static void observe_leader_work(void *ctx, uint64_t token)
 {
     struct sim_process *p = ((struct sim_scripts *)ctx)->process;
-    world_mix(p->world, UINT64_C(0x300) | p->options.host, token);
+    world_mix(p->world, TRACE_LEADER_WORK | p->options.host, token);
     if (p->watch->leader_work != NULL) {
         p->watch->leader_work(p->watch->ctx, p->options.host, token);
     }
@@ -318,7 +334,7 @@ static void observe_run_request(void *ctx, const char *work, const struct script
 static void observe_commit(void *ctx, const struct script_delivery *delivery)
 {
     struct sim_process *p = ((struct sim_scripts *)ctx)->process;
-    world_mix(p->world, UINT64_C(0x400) | p->options.host, delivery->last);
+    world_mix(p->world, TRACE_COMMIT | p->options.host, delivery->last);
     if (p->watch->commit_delivered != NULL) {
         p->watch->commit_delivered(p->watch->ctx, p->options.host, delivery);
     }
