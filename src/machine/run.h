@@ -1,5 +1,5 @@
 /* Context of the running command: its remaining budget and entry metadata. The lua_State's extra
- * space points to this context. */
+ * space points to this context. Budgets and costs are in units of one simple VM instruction. */
 #ifndef MK_MACHINE_RUN_H
 #define MK_MACHINE_RUN_H
 
@@ -20,6 +20,9 @@ enum {
     MACHINE_STRING_BYTES_MAX = 8 * 1024 * 1024,
     MACHINE_VALUES_MAX = 8000, /* maximum number of results from a library function */
 };
+
+/* Scanning or copying this many bytes costs as much as one instruction. */
+enum { MACHINE_BYTES_PER_UNIT = 16 };
 
 /* The limit that applies to the running command, selected with meta.quota(). */
 enum quota_class { QUOTA_NORMAL, QUOTA_RESERVE, QUOTA_EXEMPT };
@@ -92,7 +95,7 @@ static inline void machine_check_budget(lua_State *L)
 /* Charges for scanning or copying bytes. */
 static inline void machine_charge_bytes(lua_State *L, size_t size_bytes)
 {
-    machine_charge(L, 1 + size_bytes / 16);
+    machine_charge(L, 1 + size_bytes / MACHINE_BYTES_PER_UNIT);
 }
 
 /* Clears the sign if the value at index is a NaN. The CPU chooses that sign and the C library prints

@@ -18,6 +18,8 @@
 #include "machine/st.h"
 #include "wire/extent.h"
 
+enum { COST_PER_LENGTH = 2, COST_PER_KEY = 4 };
+
 /* ---- length -------------------------------------------------------------------------------- */
 
 static bool has_element(lua_State *L, int table, lua_Integer i)
@@ -57,7 +59,7 @@ lua_Integer machine_length(lua_State *L, int index)
 {
     switch (lua_type(L, index)) {
     case LUA_TTABLE: {
-        machine_charge(L, 2);
+        machine_charge(L, COST_PER_LENGTH);
         machine_contents_push(L, index);
         lua_Integer length = find_border(L, lua_gettop(L));
         lua_pop(L, 1);
@@ -94,6 +96,8 @@ static int prepare_concatenation(lua_State *L)
     lua_getstack(L, 1, &caller);
     const uint32_t concat = machine_cost_next_instruction(&caller);
     luaL_argcheck(L, opcode_of(concat) == OPCODE_CONCAT, 1, "not in a concatenation");
+    /* The instruction joins B registers starting at A, and the last one receives this function's
+     * result. lua_getlocal() numbers the registers from 1, so the others are A + 1 to A + B - 1. */
     size_t size_bytes = 0;
     for (int i = 1; i < operand_b(concat); i++) {
         lua_settop(L, 0);
@@ -111,11 +115,12 @@ static int prepare_concatenation(lua_State *L)
     return 1;
 }
 
+/* Pushes _LEN, which the rewritten source uses for `#` and `..` (source.h). */
 static void push_length_operator(lua_State *L)
 {
     static const char type;
     const void **object = lua_newuserdatauv(L, sizeof *object, 0);
-    *object = &type;
+    *object = &type; /* Every userdata needs a type tag; see st.h. */
     lua_newtable(L);
     lua_pushcfunction(L, length_operator);
     lua_setfield(L, -2, "__pow");
@@ -153,7 +158,8 @@ static int next_sorted(lua_State *L)
     return 2;
 }
 
-/* Scans all keys before raising an error, because iteration order differs between nodes. */
+/* Counts the keys, and raises an error if one cannot be sorted. Iteration order differs between
+ * nodes, so the error names the highest such type instead of the first one found. */
 static size_t count_elements(lua_State *L, int table)
 {
     size_t count = 0;
@@ -180,7 +186,7 @@ static size_t count_elements(lua_State *L, int table)
 void machine_sorted_keys_push(lua_State *L, int table)
 {
     size_t count = count_elements(L, table);
-    machine_charge(L, 4 * count);
+    machine_charge(L, COST_PER_KEY * count);
     /* Use a userdata so that an error below cannot leak the array. */
     struct value_key *keys = lua_newuserdatauv(L, (count + 1) * sizeof *keys, 0);
     bool sorted = true;
@@ -197,9 +203,10 @@ void machine_sorted_keys_push(lua_State *L, int table)
         sorted = sorted && (i == 0 || value_key_compare(&keys[i - 1], &keys[i]) < 0);
         i++;
     }
-    /* Always charge for sorting, because the initial order differs between nodes. */
+    /* Always charge for sorting, because the initial order differs between nodes. Each key takes
+     * part in about log2(count) comparisons. */
     unsigned levels = count > 0 ? 64 - (unsigned)__builtin_clzll(count) : 0;
-    machine_charge(L, (count + string_bytes / 16) * levels);
+    machine_charge(L, (count + string_bytes / MACHINE_BYTES_PER_UNIT) * levels);
     if (!sorted) {
         qsort(keys, count, sizeof *keys, compare_keys);
     }
@@ -238,7 +245,8 @@ static bool is_fatal_error(lua_State *L)
     return run->meter.exhausted || run->out_of_memory || run->is_inconsistent;
 }
 
-/* Returns the results of pcall or xpcall, or raises an error that must not be caught. */
+/* Returns the results of pcall or xpcall, or raises an error that must not be caught. The stack
+ * holds true, followed by the function's results or its error. */
 static int finish_call(lua_State *L, int status)
 {
     struct machine_run *run = machine_current_run(L);
@@ -258,7 +266,8 @@ static int finish_call(lua_State *L, int status)
     return 2;
 }
 
-/* Upvalue: the original function. */
+/* Marks the error as a deliberate rejection, and lets the original function raise it. Upvalue: the
+ * original error or assert. */
 static int base_error(lua_State *L)
 {
     machine_current_run(L)->is_rejecting = true;
@@ -282,7 +291,8 @@ static int base_pcall(lua_State *L)
 /* Upvalue: the script's handler. */
 static int handle_error(lua_State *L)
 {
-    /* An error in the handler calls the handler again, without passing through finish_call(). */
+    /* An error in the handler calls the handler again without passing through finish_call(), so it
+     * must be charged here. */
     struct machine_run *run = machine_current_run(L);
     meter_spend(&run->meter, run->error_units);
     if (!is_fatal_error(L)) {
@@ -299,7 +309,7 @@ static int base_xpcall(lua_State *L)
     int arguments = lua_gettop(L) - 2;
     lua_pushvalue(L, 2);
     lua_pushcclosure(L, handle_error, 1);
-    lua_pushvalue(L, 1);
+    lua_pushvalue(L, 1); /* f, script's handler, arguments..., handler, f */
     lua_replace(L, 2);
     lua_replace(L, 1); /* handler, f, arguments... */
     int status = lua_pcall(L, arguments, LUA_MULTRET, 1);
@@ -322,7 +332,7 @@ static int base_tostring(lua_State *L)
         return luaL_error(L, "cannot convert %s to a string deterministically",
                           st_is_proxy(L, 1) ? "st table" : luaL_typename(L, 1));
     }
-    machine_charge(L, type == LUA_TNUMBER ? 16 : 1);
+    machine_charge(L, type == LUA_TNUMBER ? MACHINE_COST_NUMBER_TO_STRING : 1);
     machine_normalize_nan(L, 1);
     luaL_tolstring(L, 1, NULL);
     return 1;
@@ -351,7 +361,7 @@ static int mk_range(lua_State *L)
 }
 
 /* Pushes a buffer containing the argument as MessagePack. [-0, +1, e] */
-static struct buffer *push_packed(lua_State *L)
+static struct buffer *push_encoded(lua_State *L)
 {
     luaL_checkany(L, 1);
     lua_settop(L, 1);
@@ -375,9 +385,9 @@ static struct buffer *push_packed(lua_State *L)
 /* size(value): returns the MessagePack size in bytes. */
 static int mk_size(lua_State *L)
 {
-    struct buffer *packed = push_packed(L);
-    lua_pushinteger(L, (lua_Integer)packed->size);
-    buffer_close(packed);
+    struct buffer *encoded = push_encoded(L);
+    lua_pushinteger(L, (lua_Integer)encoded->size);
+    buffer_close(encoded);
     return 1;
 }
 
@@ -389,20 +399,20 @@ static int mk_copy(lua_State *L)
         lua_settop(L, 1);
         return 1;
     }
-    struct buffer *packed = push_packed(L);
+    struct buffer *encoded = push_encoded(L);
     struct value_limits limits = machine_argument_limits(machine_current_run(L));
-    struct reader r = reader_of(buffer_bytes(packed));
+    struct reader r = reader_of(buffer_bytes(encoded));
     size_t memory_bytes = 0;
-    machine_charge_bytes(L, packed->size);
-    if (packed->size > LARGE_BYTES) { /* Most copies are only returned or stored: decode lazily. */
+    machine_charge_bytes(L, encoded->size);
+    if (encoded->size > LARGE_BYTES) { /* Most copies are only returned or stored: decode lazily. */
         struct extent table = read_extent(&r);
         machine_charge(L, table.values);
         value_push_packed(L, table.bytes, table.levels);
-        buffer_close(packed);
+        buffer_close(encoded);
         return 1;
     }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
-    buffer_close(packed);
+    buffer_close(encoded);
     if (e != ERR_OK) {
         return luaL_error(L,
                           "copy exceeds the memory limit or has too many colliding numeric keys");
@@ -419,7 +429,8 @@ static int mk_array(lua_State *L)
 
 enum { WORDS_MAX = 16, WORD_BYTES_MAX = 32 };
 
-/* A parsed list of space-separated words. */
+/* A parsed list of space-separated words. It only provides a suggestion for an error message, so it
+ * may omit or shorten words. */
 struct words {
     char text[WORDS_MAX][WORD_BYTES_MAX];
     const char *at[WORDS_MAX];
@@ -458,6 +469,7 @@ static bool is_known(const struct value_key *key, const char *list)
     return false;
 }
 
+/* Raises the error of mk.only for a key that is not in the list. */
 static int reject_argument(lua_State *L, const struct value_key *key, const char *list)
 {
     struct words words;
@@ -465,7 +477,9 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
     value_key_push(L, key);
     const char *name = lua_tostring(L, -1);
     const char *suggestion = nearest_name(name, words.at, words.count);
-    /* Only the last part of a message may exceed MACHINE_COST_MESSAGE_BYTES. */
+    /* Lua builds the message from pieces that depend on its release, and the allocator charges for
+     * those that reach MACHINE_COST_MESSAGE_BYTES. Shortening the name keeps all but the last piece
+     * below that size. */
     name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
     lua_createtable(L, 0, 2);
     lua_pushliteral(L, "rejected");
@@ -534,7 +548,9 @@ void machine_base_push(lua_State *L)
 
     luaL_newlib(L, functions);
     luaL_requiref(L, LUA_GNAME, luaopen_base, 0);
-    /* Lua finds the name for the message of a bad argument in the original table. */
+    /* The new table is at -2 and Lua's library at -1. The wrappers must also replace the functions
+     * in the latter, where Lua looks up the name for the message of a bad argument. The second loop
+     * copies them from there. */
     for (size_t i = 0; i < sizeof rejecting / sizeof *rejecting; i++) {
         lua_getfield(L, -1, rejecting[i].name);
         lua_pushcclosure(L, rejecting[i].func, 1);

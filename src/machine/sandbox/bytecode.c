@@ -13,6 +13,8 @@
 enum {
     /* Signature, version, format, test bytes, three type sizes, a test integer and a test float. */
     HEADER_BYTES = 4 + 1 + 1 + 6 + 3 + 8 + 8,
+    INSTRUCTION_BYTES = 4,
+    ANALYZED_BYTES_PER_UNIT = 4,
     UPVALUES_MAX = 256,
     NESTING_MAX = 200, /* the compiler's own limit on nested functions */
     NO_ROOT_UPVALUE = 0,
@@ -40,7 +42,9 @@ struct dump {
     void (*visit_line)(void *ctx, int64_t line); /* may be NULL */
     void *ctx;
     bool has_environment_name; /* a constant is "_ENV" */
-    size_t scope_bytes;        /* size of the ends of scopes, which depends on the release */
+    /* Bytes that encode where the scopes of local variables end. Lua releases differ in these
+     * positions, so the bytes must not be charged. */
+    size_t scope_bytes;
     struct buffer *normalized; /* receives a copy with new line tables; may be NULL */
     const uint8_t *copied;     /* end of the input that the copy covers */
 };
@@ -86,12 +90,23 @@ static struct bytes consume_string(struct dump *d)
     return bytes_of(text, text != NULL ? size - 1 : 0);
 }
 
-/* Like Lua, compares only up to the first NUL. */
+/* Returns true for "_ENV". Like Lua, compares only up to the first NUL. */
 static bool is_environment_name(struct bytes text)
 {
-    return text.size >= 4 && memcmp(text.data, "_ENV", text.size > 4 ? 5 : 4) == 0;
+    const size_t size = strlen("_ENV");
+    return text.size >= size && memcmp(text.data, "_ENV", size) == 0 &&
+           (text.size == size || text.data[size] == 0);
 }
 
+/* Returns instruction i of a dump, in which it may not be aligned. */
+static uint32_t get_instruction(struct bytes code, size_t i)
+{
+    uint32_t instruction;
+    memcpy(&instruction, code.data + i * INSTRUCTION_BYTES, sizeof instruction);
+    return instruction;
+}
+
+/* Skips the constants of a function, and notes whether one is "_ENV". */
 static void skip_constants(struct dump *d)
 {
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) {
@@ -114,6 +129,7 @@ static void skip_constants(struct dump *d)
     }
 }
 
+/* Appends an integer in the format of consume_size(). */
 static void add_size(struct buffer *out, uint64_t size)
 {
     for (int shift = 63; shift > 0; shift -= 7) {
@@ -124,14 +140,14 @@ static void add_size(struct buffer *out, uint64_t size)
     buffer_add_u8(out, (uint8_t)(size | 0x80));
 }
 
-/* Gives each call the line of the last instruction that named the function's register. The code of
- * the arguments names only other registers. */
+/* Gives each call the line of the expression that yields the called function. That is the line of
+ * the last instruction with the function's register as its operand A, because the code that
+ * evaluates the arguments has only other registers there. */
 static void move_calls(struct bytes code, int64_t *lines)
 {
-    int64_t register_lines[2 * REGISTERS_MAX] = {0}; /* indexed by A + B */
-    for (size_t i = 0; i < code.size / 4; i++) {
-        uint32_t instruction;
-        memcpy(&instruction, code.data + 4 * i, sizeof instruction);
+    int64_t register_lines[2 * REGISTERS_MAX] = {0}; /* LOADNIL can reach register A + B. */
+    for (size_t i = 0; i < code.size / INSTRUCTION_BYTES; i++) {
+        const uint32_t instruction = get_instruction(code, i);
         enum opcode opcode = opcode_of(instruction);
         if (opcode == OPCODE_CALL || opcode == OPCODE_TAILCALL) {
             lines[i] = register_lines[operand_a(instruction)];
@@ -168,11 +184,12 @@ static void write_lines(int64_t line, const int64_t *lines, size_t count, struct
 }
 
 /* Reads one signed byte per instruction, which is the difference from the previous line, and then
- * the table of absolute lines. */
+ * the table of absolute lines. Reports each line to d->visit_line, and extends d->normalized up to
+ * the end of these tables, which it replaces. */
 static void read_lines(struct dump *d, struct bytes code, int64_t first_line, bool is_vararg)
 {
     const uint8_t *start = d->at;
-    const size_t count = code.size / 4;
+    const size_t count = code.size / INSTRUCTION_BYTES;
     int64_t *lines = alloc_resize(NULL, count, sizeof *lines);
     int64_t line = first_line;
     if (consume_size(d) != count) {
@@ -216,10 +233,11 @@ static void skip_names(struct dump *d)
     }
 }
 
-/* Maps a function's upvalues to the root function's upvalues. */
+/* Maps a function's upvalues to those of the root function, which is the one that was dumped. Only
+ * the latter outlive a call of the root function. */
 struct upvalues {
     size_t count;
-    int root_index[UPVALUES_MAX];
+    int root_index[UPVALUES_MAX]; /* 1-based, or NO_ROOT_UPVALUE */
 };
 
 /* Returns true if instruction i can process a large number of values. */
@@ -232,23 +250,23 @@ static bool has_variable_cost(uint32_t i, uint32_t before, uint32_t following)
         return operand_b(i) >= MACHINE_COST_VALUES;
     case OPCODE_NEWTABLE:
         return table_slots(i, following) > 4 * MACHINE_COST_VALUES;
-    case OPCODE_RETURN: /* a recursive `return x, f()` accumulates results */
+    case OPCODE_RETURN:
+        /* A recursive `return x, f()` accumulates results. It returns all values up to the top, and
+         * the call before it puts its results above the first returned register. */
         return operand_b(i) == 0 && operand_a(before) > operand_a(i);
     default:
         return false;
     }
 }
 
+/* Records assignments to root upvalues and instructions of variable cost in d->found. */
 static void scan_instructions(struct dump *d, struct bytes code, const struct upvalues *up)
 {
+    const size_t count = code.size / INSTRUCTION_BYTES;
     uint32_t before = 0;
-    for (size_t i = 0; i + 4 <= code.size; i += 4) {
-        uint32_t instruction;
-        uint32_t following = 0;
-        memcpy(&instruction, code.data + i, sizeof instruction);
-        if (i + 8 <= code.size) {
-            memcpy(&following, code.data + i + 4, sizeof following);
-        }
+    for (size_t i = 0; i < count; i++) {
+        const uint32_t instruction = get_instruction(code, i);
+        const uint32_t following = i + 1 < count ? get_instruction(code, i + 1) : 0;
         size_t upvalue = (size_t)operand_b(instruction);
         if (opcode_of(instruction) == OPCODE_SETUPVAL && upvalue < up->count &&
             up->root_index[upvalue] != NO_ROOT_UPVALUE) {
@@ -271,11 +289,13 @@ static void read_function(struct dump *d, const struct upvalues *outer, int nest
     bool is_vararg = consume_byte(d) != 0;
     consume_byte(d); /* stack size */
     size_t instructions = consume_size(d);
-    if (d->bad || instructions > (size_t)(d->end - d->at) / 4 || nesting > NESTING_MAX) {
+    if (d->bad || instructions > (size_t)(d->end - d->at) / INSTRUCTION_BYTES ||
+        nesting > NESTING_MAX) {
         d->bad = true;
         return;
     }
-    struct bytes code = bytes_of(consume(d, instructions * 4), instructions * 4);
+    struct bytes code =
+        bytes_of(consume(d, instructions * INSTRUCTION_BYTES), instructions * INSTRUCTION_BYTES);
     if (code.data == NULL) {
         return;
     }
@@ -286,6 +306,7 @@ static void read_function(struct dump *d, const struct upvalues *outer, int nest
         return;
     }
     for (size_t i = 0; i < up.count; i++) {
+        /* An upvalue is either a local variable of the outer function or one of its upvalues. */
         bool in_stack = consume_byte(d) != 0;
         uint8_t number = consume_byte(d);
         consume_byte(d); /* kind */
@@ -349,7 +370,7 @@ enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_byteco
     struct dump d = {.found = out};
     size_t size = read_dump(L, index, &d);
     size -= d.scope_bytes;
-    machine_charge(L, 1 + size / 4);
+    machine_charge(L, 1 + size / ANALYZED_BYTES_PER_UNIT);
     return d.bad ? ERR_VERSION : ERR_OK;
 }
 

@@ -9,6 +9,8 @@
 
 enum {
     FRAME_REGISTERS_MAX = 255,
+    COST_PER_CONCAT = 32,
+    COERCION_COST_FACTOR = 8, /* cost of parsing a string as a number, relative to comparing it */
     /* Sampling interval. It is prime so that loops are not always sampled at the same instruction.
      * A final partial interval is not charged. */
     INSTRUCTIONS_PER_STEP = 997,
@@ -51,7 +53,8 @@ void machine_cost_charge_string(lua_State *L, size_t size_bytes)
 }
 
 /* Exhausts the budget if the stack is too large. A command could catch any other error and continue
- * its recursion. */
+ * its recursion. The size is the distance between the stack slots of the outermost and the current
+ * function. */
 static void check_stack_size(lua_State *L, const lua_Debug *ar)
 {
     const struct machine_run *run = machine_current_run(L);
@@ -66,6 +69,13 @@ void machine_cost_check_stack(lua_State *L)
     lua_Debug ar;
     lua_getstack(L, 0, &ar);
     check_stack_size(L, &ar);
+}
+
+/* Pushes the value of a register, or returns false if the frame does not reach it. Operands number
+ * the registers from 0, and lua_getlocal() from 1. [-0, +0|1, -] */
+static bool push_register(lua_State *L, const lua_Debug *ar, int a_register)
+{
+    return lua_getlocal(L, ar, a_register + 1) != NULL;
 }
 
 /* Varargs have negative indexes, and registers have positive indexes. [-0, +0, -] */
@@ -92,20 +102,21 @@ static uint64_t count_values(lua_State *L, const lua_Debug *ar, int number, int 
     return count;
 }
 
+/* Returns the cost of scanning a register that holds a long string, or 0 for any other value. */
 static uint64_t string_units(lua_State *L, const lua_Debug *ar, int a_register)
 {
     uint64_t size = 0;
-    if (lua_getlocal(L, ar, a_register + 1) != NULL) {
+    if (push_register(L, ar, a_register)) {
         size = lua_type(L, -1) == LUA_TSTRING ? lua_rawlen(L, -1) : 0;
         lua_pop(L, 1);
     }
-    return size >= MACHINE_COST_STRING_BYTES ? size / 16 : 0;
+    return size >= MACHINE_COST_STRING_BYTES ? size / MACHINE_BYTES_PER_UNIT : 0;
 }
 
 /* String-to-number coercion scans every byte. */
 static uint64_t number_units(lua_State *L, const lua_Debug *ar, int a_register)
 {
-    return 8 * string_units(L, ar, a_register);
+    return COERCION_COST_FACTOR * string_units(L, ar, a_register);
 }
 
 /* Estimates the number of stack values beyond the addressable registers. */
@@ -120,9 +131,11 @@ static uint64_t operand_cost(lua_State *L, const lua_Debug *ar, const uint32_t *
 {
     uint32_t i = *at;
     enum opcode opcode = opcode_of(i);
-    if (opcode >= OPCODE_ADDI && opcode <= OPCODE_SHR) {
-        return number_units(L, ar, operand_b(i)) +
-               (opcode >= OPCODE_ADD ? number_units(L, ar, operand_c(i)) : 0);
+    if (opcode >= OPCODE_ADDI && opcode < OPCODE_ADD) { /* arithmetic on B and a constant */
+        return number_units(L, ar, operand_b(i));
+    }
+    if (opcode >= OPCODE_ADD && opcode <= OPCODE_SHR) { /* arithmetic on B and C */
+        return number_units(L, ar, operand_b(i)) + number_units(L, ar, operand_c(i));
     }
     switch (opcode) {
     case OPCODE_LOADNIL:
@@ -161,7 +174,7 @@ static uint64_t operand_cost(lua_State *L, const lua_Debug *ar, const uint32_t *
 
 static uint64_t base_cost(uint32_t instruction)
 {
-    return opcode_of(instruction) == OPCODE_CONCAT ? 32 : 1;
+    return opcode_of(instruction) == OPCODE_CONCAT ? COST_PER_CONCAT : 1;
 }
 
 /* Returns true if the instruction stores nil, or a possibly nil constant, in a plain table. */
@@ -169,12 +182,12 @@ static bool removes_element(lua_State *L, const lua_Debug *ar, uint32_t i)
 {
     enum opcode opcode = opcode_of(i);
     if (opcode < OPCODE_SETTABLE || opcode > OPCODE_SETFIELD ||
-        lua_getlocal(L, ar, operand_a(i) + 1) == NULL) {
+        !push_register(L, ar, operand_a(i))) {
         return false;
     }
     bool removes = lua_istable(L, -1);
     lua_pop(L, 1);
-    if (removes && !operand_k(i) && lua_getlocal(L, ar, operand_c(i) + 1) != NULL) {
+    if (removes && !operand_k(i) && push_register(L, ar, operand_c(i))) {
         removes = lua_isnil(L, -1);
         lua_pop(L, 1);
     }
@@ -243,8 +256,8 @@ static void probe_hook(lua_State *L, lua_Debug *ar)
     if (opcode_of(i) == OPCODE_LOADI && operand_a(i) == probe->loads) {
         probe->loads++;
     } else if (opcode_of(i) == OPCODE_EQ && probe->loads == 2) {
-        lua_getlocal(L, ar, operand_a(i) + 1);
-        lua_getlocal(L, ar, operand_b(i) + 1);
+        push_register(L, ar, operand_a(i));
+        push_register(L, ar, operand_b(i));
         probe->compares = lua_tointeger(L, -2) == 40 && lua_tointeger(L, -1) == 2;
         lua_pop(L, 2);
     }

@@ -25,6 +25,8 @@ enum {
     MACHINE_COST_MESSAGE_BYTES = 512,
     /* Number of values an instruction may process at no extra cost. */
     MACHINE_COST_VALUES = 16,
+    /* Cost of converting a number to a string in tostring and table.concat. */
+    MACHINE_COST_NUMBER_TO_STRING = 16,
 };
 
 /* Prepares a new Lua state for metering. Call it from the outermost C function. [-0, +0, -] */

@@ -10,13 +10,16 @@
 #include "machine/run.h"
 #include "machine/sandbox/bytecode.h"
 
+enum { COST_PER_OBJECT = 16 }; /* for each table or function that machine_freeze() visits */
+
 static const char constant_message[] =
     "tables created outside a command are read-only; store persistent data in st";
 
 static int raise_frozen(lua_State *L)
 {
     const char *message = lua_tostring(L, lua_upvalueindex(1));
-    /* With tracked tables, a constant that the command has stored in st is still the constant. */
+    /* With tracked tables, assigning a constant to st does not copy it. After `st.t = DEFAULTS`,
+     * `st.t.x = 1` therefore ends here, and the author needs a different remedy. */
     if (machine_current_run(L)->tracks_tables && strcmp(message, constant_message) == 0) {
         return luaL_error(L, "%s, and store mk.copy(t) to start from such a table", message);
     }
@@ -57,7 +60,7 @@ void machine_freeze_table(lua_State *L, int index, const char *message)
     lua_pushnil(L);
     while (lua_next(L, index)) {
         lua_pushvalue(L, -2);
-        lua_insert(L, -2);
+        lua_insert(L, -2); /* key, key, value */
         lua_rawset(L, contents);
         lua_pushvalue(L, -1);
         lua_pushnil(L);
@@ -83,8 +86,8 @@ void machine_freeze_table(lua_State *L, int index, const char *message)
  * depends on table iteration order. */
 struct freeze_context {
     lua_State *L;
-    int seen;    /* table: function -> true */
-    int pending; /* list of tables and functions */
+    int seen;    /* stack index of the set of visited functions; a visited table is frozen */
+    int pending; /* stack index of the list of tables and functions to visit */
     lua_Integer pending_count;
     struct errmsg rejection; /* lexicographically smallest error, or empty */
     bool has_variable_cost;
@@ -117,7 +120,8 @@ static bool is_stateful_iterator(lua_State *L, int index)
     return false;
 }
 
-/* Queues a reachable value. name is used in error messages. */
+/* Queues a reachable table or Lua function, and records an error for a stateful iterator. name is
+ * used in that error. */
 static void add_value(struct freeze_context *f, int index, const char *name)
 {
     lua_State *L = f->L;
@@ -135,6 +139,7 @@ static void add_value(struct freeze_context *f, int index, const char *name)
     }
 }
 
+/* Freezes a table, and queues its keys and values. */
 static void freeze_elements(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
@@ -154,6 +159,7 @@ static void freeze_elements(struct freeze_context *f, int index)
     lua_pop(L, 1);
 }
 
+/* Records an error if the function assigns to one of its upvalues. Errors: VERSION. */
 static enum err check_bytecode(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
@@ -175,6 +181,7 @@ static enum err check_bytecode(struct freeze_context *f, int index)
     return ERR_OK;
 }
 
+/* Queues the upvalues of a function that has not been visited, and checks its bytecode. */
 static enum err freeze_upvalues(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
@@ -205,7 +212,7 @@ enum err machine_freeze(lua_State *L, int index, bool *has_variable_cost, struct
     add_value(&f, index, "?");
     enum err e = ERR_OK;
     while (e == ERR_OK && f.pending_count > 0) {
-        machine_charge(L, 16);
+        machine_charge(L, COST_PER_OBJECT);
         int type = lua_rawgeti(L, f.pending, f.pending_count);
         lua_pushnil(L);
         lua_rawseti(L, f.pending, f.pending_count--);

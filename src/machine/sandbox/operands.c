@@ -7,20 +7,20 @@
 enum token_kind {
     TOKEN_OTHER,
     TOKEN_NAME,
-    TOKEN_LITERAL,
+    TOKEN_LITERAL, /* a number, nil, true, false or `...` */
     TOKEN_STRING,
     TOKEN_CONCAT,
-    TOKEN_TIGHT, /* binds more tightly than `..` */
-    TOKEN_BITWISE,
+    TOKEN_TIGHT,   /* binds more tightly than `..` */
+    TOKEN_BITWISE, /* &, | or ~, but not a shift */
     TOKEN_COMPARISON,
-    TOKEN_BRACKET,
-    TOKEN_BLOCK,
-    TOKEN_CLOSER,
+    TOKEN_BRACKET, /* opens a level */
+    TOKEN_BLOCK,   /* a keyword that opens a level */
+    TOKEN_CLOSER,  /* a bracket or keyword that closes a level */
 };
 
 static enum token_kind classify_word(struct bytes word)
 {
-    /* Indexed by length. Each row ends with an empty entry. */
+    /* Indexed by length. Each row ends with an empty entry, so row 0 matches nothing. */
     static const struct keyword {
         const char *text;
         enum token_kind kind;
@@ -52,6 +52,8 @@ static enum token_kind classify_word(struct bytes word)
     return TOKEN_NAME;
 }
 
+/* The scanner in source.c delivers whole tokens, so the first two bytes and the size suffice to
+ * classify a symbol. */
 static enum token_kind classify(struct bytes token)
 {
     static const enum token_kind symbols[UINT8_MAX + 1] = {
@@ -69,18 +71,20 @@ static enum token_kind classify(struct bytes token)
     if (c >= '0' && c <= '9') {
         return TOKEN_LITERAL;
     }
-    if (token.size <= 1 || c == '/') {
+    if (token.size <= 1 || c == '/') { /* Floor division is of the same kind as division. */
         return symbols[c];
     }
-    if (c == '"' || c == '\'' || c == '[') {
+    if (c == '"' || c == '\'' || c == '[') { /* Only a long string has more bytes after `[`. */
         return TOKEN_STRING;
     }
-    if (c == '.') {
+    if (c == '.') { /* The others are `...` and numbers such as `.5`. */
         return bytes_is(token, "..") ? TOKEN_CONCAT : TOKEN_LITERAL;
     }
+    /* This separates ==, ~=, <= and >= from <<, >>, :: and the replacement of `#`. */
     return token.data[1] == '=' ? TOKEN_COMPARISON : TOKEN_OTHER;
 }
 
+/* Inserts text at or before the end of the last token, and moves o->end accordingly. */
 static void insert(struct operands *o, size_t offset, const char *text, struct buffer *out)
 {
     struct bytes added = bytes_of_string(text);
@@ -96,9 +100,11 @@ static void finish_operand(struct operands *o, struct bytes next, enum token_kin
                            struct buffer *out)
 {
     struct operand_level *level = &o->levels[o->depth];
+    /* A parenthesis after an operand normally calls it. A literal cannot be called, so in
+     * `x = a .. 1 (f)()` the parenthesis starts the next statement. */
     bool starts_statement = o->state == OPERAND_VALUE && bytes_is(next, "(");
-    if (kind == TOKEN_CONCAT || kind == TOKEN_TIGHT || kind == TOKEN_STRING ||
-        (kind == TOKEN_BRACKET && !starts_statement)) {
+    bool is_call_or_index = kind == TOKEN_STRING || (kind == TOKEN_BRACKET && !starts_statement);
+    if (kind == TOKEN_CONCAT || kind == TOKEN_TIGHT || is_call_or_index) {
         return;
     }
     if (level->needs_concat) {
@@ -131,6 +137,8 @@ static void open_level(struct operands *o, struct bytes token, enum token_kind k
         (struct operand_level){.opener = token.data[0], .start = o->end, .closed_state = closed};
 }
 
+/* Leaves the innermost level, rewrites it if it is a key with a comparison, and returns the state
+ * after its closing token. */
 static enum operand_state close_level(struct operands *o, struct buffer *out)
 {
     if (o->depth == 0) {
@@ -140,6 +148,7 @@ static enum operand_state close_level(struct operands *o, struct buffer *out)
     if (level->has_comparison && level->opener == '[') {
         insert(o, level->start, "nil and true or ", out);
     } else if (level->has_comparison && level->opener == '(') {
+        /* Parentheses generate no code, so t[(a == b)] needs the same rewrite as t[a == b]. */
         o->levels[o->depth].has_comparison = true;
     }
     return level->closed_state;
@@ -153,7 +162,8 @@ bool operands_add_token(struct operands *o, struct bytes token, struct buffer *o
     if (follows_operand && (level->needs_concat || level->needs_shift)) {
         finish_operand(o, token, kind, out);
     }
-    /* Only an operand that starts with one of these tokens can end with a pending jump. */
+    /* The faulty jump (operands.h) comes from an `and` or `or` in the right operand. Both bind more
+     * loosely than a bitwise operator, so they must be in parentheses, possibly after a `not`. */
     if (o->state == OPERAND_BITWISE && (bytes_is(token, "(") || bytes_is(token, "not"))) {
         level->needs_shift = true;
     }

@@ -22,8 +22,8 @@ enum { OPERANDS_NESTED_MAX = 200 }; /* Lua's parser has the same limit. */
 enum operand_state {
     OPERAND_EXPECTED, /* an operator or a keyword */
     OPERAND_BITWISE,  /* binary &, | or ~ */
-    OPERAND_VALUE,    /* a literal, which cannot be called */
-    OPERAND_PREFIX,   /* a "prefixexp" of the Lua grammar */
+    OPERAND_VALUE,    /* a literal, table or function, which cannot be called or indexed */
+    OPERAND_PREFIX,   /* a variable, call or parenthesized expression, which can */
 };
 
 /* A pair of brackets, or a block. */
@@ -31,8 +31,8 @@ struct operand_level {
     uint8_t opener;                  /* first byte of the opening token */
     size_t start;                    /* offset in the output after that token */
     enum operand_state closed_state; /* state after the closing token */
-    bool has_comparison;
-    bool needs_concat, needs_shift; /* suffixes for the end of the current operand */
+    bool has_comparison;             /* at this level, or in parentheses within it */
+    bool needs_concat, needs_shift;  /* suffixes for the end of the current operand */
 };
 
 /* Rewriter state. Must be zeroed before the first token. */

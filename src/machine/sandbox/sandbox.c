@@ -13,7 +13,8 @@
 #define READ_ONLY_LIBRARY "the libraries are read-only"
 #define READ_ONLY_GLOBALS "global variables are read-only; store persistent data in st"
 
-/* Upvalue: the original function, in which the C compiler decides which argument is checked first. */
+/* The original function checks both arguments in one C expression, so the compiler decides which
+ * bad argument is reported. This always reports the first. Upvalue: the original function. */
 static int math_fmod(lua_State *L)
 {
     luaL_checknumber(L, 1);
@@ -128,10 +129,11 @@ static int meta_random(lua_State *L)
         lua_pushnumber(L, rng_unit(random));
         return 1;
     }
-    bool one = lua_gettop(L) == 1;
-    lua_Integer low = one ? 1 : luaL_checkinteger(L, 1);
-    lua_Integer high = luaL_checkinteger(L, one ? 1 : 2);
-    luaL_argcheck(L, low <= high, one ? 1 : 2, "interval is empty");
+    const bool has_low = lua_gettop(L) > 1;
+    const int high_index = has_low ? 2 : 1;
+    lua_Integer low = has_low ? luaL_checkinteger(L, 1) : 1;
+    lua_Integer high = luaL_checkinteger(L, high_index);
+    luaL_argcheck(L, low <= high, high_index, "interval is empty");
     uint64_t span = (uint64_t)high - (uint64_t)low;
     uint64_t offset = span == UINT64_MAX ? rng_next(random) : rng_range(random, 0, span + 1);
     lua_pushinteger(L, (lua_Integer)((uint64_t)low + offset));
@@ -195,7 +197,7 @@ void machine_meta_push(lua_State *L)
         {NULL, NULL},
     };
     const void **object = lua_newuserdatauv(L, sizeof *object, 0);
-    *object = &meta_type;
+    *object = &meta_type; /* Every userdata needs a type tag; see st.h. */
     luaL_newlib(L, metamethods);
     lua_pushboolean(L, 0);
     lua_setfield(L, -2, "__metatable");

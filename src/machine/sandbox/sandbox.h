@@ -40,7 +40,8 @@ void machine_utf8_push(lua_State *L);
 void machine_string_charge_arithmetic(lua_State *L);
 
 /* Pushes the read-only meta object of the current run. Its fields are index, term, cluster_time_ms,
- * wall_ms, fence, user, admin, random(m?, n?) and quota(class). [-0, +1, m] */
+ * wall_ms, fence, user, admin, quota_percent, quota_bytes, random(m?, n?) and quota(class).
+ * [-0, +1, m] */
 void machine_meta_push(lua_State *L);
 
 #endif

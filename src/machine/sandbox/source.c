@@ -15,9 +15,9 @@ struct scan {
     const uint8_t *end;
     unsigned line;
     unsigned jumps;
-    unsigned functions; /* current function nesting depth */
-    unsigned blocks;
-    bool is_function[BLOCKS_NESTED_MAX];
+    unsigned functions;                  /* current function nesting depth */
+    unsigned blocks;                     /* current block nesting depth, including functions */
+    bool is_function[BLOCKS_NESTED_MAX]; /* for each open block */
 };
 
 static bool is_name_byte(uint8_t c)
@@ -25,6 +25,7 @@ static bool is_name_byte(uint8_t c)
     return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || c == '_';
 }
 
+/* Advances by one byte and counts lines. */
 static void step(struct scan *s)
 {
     if (*s->at == '\n') {
@@ -47,7 +48,7 @@ static int long_bracket_level(const struct scan *s)
 
 static void skip_long_bracket(struct scan *s, int level)
 {
-    s->at += level + 2;
+    s->at += level + 2; /* the equal signs and the two brackets around them */
     for (; s->at < s->end; step(s)) {
         if (*s->at != ']') {
             continue;
@@ -108,7 +109,8 @@ static bool is_digit(uint8_t c)
     return c >= '0' && c <= '9';
 }
 
-/* The sign of an exponent is scanned as an operator, which does not end an operand either. */
+/* Stops at the sign of an exponent, so 1e-5 yields three tokens. That is harmless, because
+ * operands.c never ends an operand at + or -. */
 static void skip_numeral(struct scan *s)
 {
     while (s->at < s->end && (is_name_byte(*s->at) || *s->at == '.')) {
@@ -121,11 +123,12 @@ static void skip_symbol(struct scan *s)
 {
     uint8_t c = *s->at++;
     uint8_t following = s->at < s->end ? *s->at : 0;
+    bool is_comparison = following == '=' && (c == '=' || c == '~' || c == '<' || c == '>');
+    bool is_doubled = following == c && (c == '<' || c == '>' || c == '/');
     if (c == '.' && following == '.') {
         bool is_ellipsis = s->end - s->at > 1 && s->at[1] == '.';
         s->at += is_ellipsis ? 2 : 1;
-    } else if ((following == '=' && (c == '=' || c == '~' || c == '<' || c == '>')) ||
-               (following == c && (c == '<' || c == '>' || c == '/'))) {
+    } else if (is_comparison || is_doubled) {
         s->at++;
     }
 }
@@ -155,7 +158,7 @@ static bool is_one_of(struct bytes name, const char *const *words)
     return false;
 }
 
-/* Enforces the jump and nesting limits that bound compilation time. */
+/* Counts the jump or block that a word stands for, and enforces the limits on both. */
 static enum err check_word(struct scan *s, struct bytes word, struct errmsg *errmsg)
 {
     static const char *const jumps[] = {"and", "or", "elseif", "break", "goto", NULL};
@@ -253,6 +256,6 @@ enum err machine_source_translate(struct bytes source, struct buffer *out, struc
                               "line %u: nesting is too deep (limit is %d brackets and blocks)",
                               s.line, OPERANDS_NESTED_MAX - 1);
         }
-    } while (token.size > 0);
+    } while (token.size > 0); /* The final empty token completes the last operand. */
     return ERR_OK;
 }

@@ -39,12 +39,14 @@ static int call_original(lua_State *L)
     return results;
 }
 
-/* string.byte and utf8.codepoint may return a value for each byte. */
+/* Like call_original(), for string.byte and utf8.codepoint, which may return a value for each byte
+ * in a range. Limits the size of that range. */
 static int call_original_multi(lua_State *L)
 {
     lua_Integer from = luaL_optinteger(L, 2, 1);
     lua_Integer to = luaL_optinteger(L, 3, from);
     lua_Integer size = lua_type(L, 1) == LUA_TSTRING ? (lua_Integer)lua_rawlen(L, 1) : 0;
+    /* Negative positions count from the end, and only the part within the string has results. */
     from = from < 0 ? from + size + 1 : from;
     to = to < 0 ? to + size + 1 : to;
     from = from < 1 ? 1 : from;
@@ -79,16 +81,20 @@ static int string_rep(lua_State *L)
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
-/* string.format(format, ...): rejects arguments that would print an address. */
-static int string_format(lua_State *L)
+/* Charges for each conversion of the format string at index 1, and rejects %p. The original
+ * function reports malformed conversions. */
+static void check_conversions(lua_State *L)
 {
-    normalize_arguments(L);
     size_t size;
     const char *at = luaL_checklstring(L, 1, &size);
     const char *end = at + size;
     int argument = 1;
-    while (at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL) {
-        at++;
+    while (at < end) {
+        const char *percent = memchr(at, '%', (size_t)(end - at));
+        if (percent == NULL) {
+            return;
+        }
+        at = percent + 1;
         at += strspn(at, "-+ #0123456789.");
         machine_charge(L, *at == 'f' ? UNITS_PER_LONG_CONVERSION : UNITS_PER_CONVERSION);
         if (*at != '%') {
@@ -99,12 +105,19 @@ static int string_format(lua_State *L)
             machine_charge(L, lua_rawlen(L, argument));
         }
         if (*at == 'p') {
-            return luaL_error(L, "%%p prints an address, which differs between nodes");
+            luaL_error(L, "%%p prints an address, which differs between nodes");
         }
         if (at < end) {
             at++;
         }
     }
+}
+
+/* string.format(format, ...): rejects arguments that would print an address. */
+static int string_format(lua_State *L)
+{
+    normalize_arguments(L);
+    check_conversions(L);
     for (int i = 2; i <= lua_gettop(L); i++) {
         int type = lua_type(L, i);
         if (type != LUA_TNIL && type != LUA_TBOOLEAN && type != LUA_TNUMBER &&
@@ -131,6 +144,9 @@ static int next_code(lua_State *L)
     machine_normalize_nan(L, 1);
     int results = lua_tocfunction(L, lua_upvalueindex(1))(L);
     if (results > 0) {
+        /* The results are the 1-based position and the code of a valid sequence. The leading one
+         * bits of its first byte give its length, except in ASCII. The byte after it exists,
+         * because a Lua string ends with a NUL. */
         const char *first = lua_tostring(L, 1) + lua_tointeger(L, -2) - 1;
         int leading_ones = __builtin_clz(~((uint32_t)(uint8_t)*first << 24));
         int sequence_bytes = leading_ones > 0 ? leading_ones : 1;
@@ -146,7 +162,7 @@ static int utf8_codes(lua_State *L)
     machine_normalize_nan(L, 1);
     luaL_argcheck(L, !is_continuation(*luaL_checkstring(L, 1)), 1, "invalid UTF-8 code");
     int results = call_original(L);
-    lua_pushvalue(L, -results);
+    lua_pushvalue(L, -results); /* The first result is the iterator, which next_code() replaces. */
     lua_pushcclosure(L, next_code, 1);
     lua_replace(L, -results - 1);
     return results;
@@ -197,6 +213,8 @@ static int string_gsub(lua_State *L)
     return string_pattern_gsub(L, &budget);
 }
 
+/* ---- registration ---------------------------------------------------------------------------- */
+
 /* Wraps functions of the module on top of the stack and stores them in the table below it. */
 static void wrap(lua_State *L, const char *const *names, lua_CFunction wrapper)
 {
@@ -211,7 +229,7 @@ void machine_string_charge_arithmetic(lua_State *L)
 {
     static const char *const operators[] = {"__add", "__sub", "__mul",  "__div",
                                             "__mod", "__unm", "__idiv", NULL};
-    lua_pushvalue(L, -1);
+    lua_pushvalue(L, -1); /* The metatable is both the source and the destination. */
     wrap(L, operators, call_original);
     lua_pop(L, 1);
 }

@@ -7,6 +7,8 @@
 #include "machine/sandbox/sandbox.h"
 #include "machine/st.h"
 
+enum { COST_PER_MOVE = 4, COST_PER_COMPARISON = 4 };
+
 static void check_table(lua_State *L, int index)
 {
     if (!st_is_proxy(L, index)) {
@@ -32,7 +34,7 @@ static int table_concat(lua_State *L)
             return luaL_error(L, "invalid value (a %s) at index %I in table for 'concat'",
                               luaL_typename(L, -1), (LUAI_UACINT)i);
         }
-        machine_charge(L, lua_type(L, -1) == LUA_TNUMBER ? 16 : 1);
+        machine_charge(L, lua_type(L, -1) == LUA_TNUMBER ? MACHINE_COST_NUMBER_TO_STRING : 1);
         size_t size;
         machine_normalize_nan(L, -1);
         lua_tolstring(L, -1, &size);
@@ -48,7 +50,7 @@ static int table_concat(lua_State *L)
         if (i < to) {
             luaL_addlstring(&b, separator, separator_size);
         }
-        if (i == LUA_MAXINTEGER) {
+        if (i == LUA_MAXINTEGER) { /* The increment would overflow. */
             break;
         }
     }
@@ -71,7 +73,7 @@ static int table_insert(lua_State *L)
     lua_Integer position = luaL_checkinteger(L, 2);
     luaL_argcheck(L, position >= 1 && position <= end, 2, "position out of bounds");
     for (lua_Integer i = end; i > position; i--) {
-        machine_charge(L, 4);
+        machine_charge(L, COST_PER_MOVE);
         lua_geti(L, 1, i - 1);
         lua_seti(L, 1, i);
     }
@@ -86,13 +88,14 @@ static int table_remove(lua_State *L)
     lua_Integer length = machine_length(L, 1);
     lua_Integer position = luaL_optinteger(L, 2, length);
     if (lua_gettop(L) > 1) {
-        luaL_argcheck(L,
-                      (length == 0 && position == 0) || (position >= 1 && position <= length + 1),
-                      2, "position out of bounds");
+        /* The Lua manual also allows length + 1, and 0 for an empty table. */
+        const lua_Integer position_min = length == 0 ? 0 : 1;
+        luaL_argcheck(L, position >= position_min && position <= length + 1, 2,
+                      "position out of bounds");
     }
     lua_geti(L, 1, position);
     for (; position < length; position++) {
-        machine_charge(L, 4);
+        machine_charge(L, COST_PER_MOVE);
         lua_geti(L, 1, position + 1);
         lua_seti(L, 1, position);
     }
@@ -114,14 +117,17 @@ static int table_move(lua_State *L)
         lua_pushvalue(L, target);
         return 1;
     }
+    /* Neither the count nor the last destination index may overflow. */
     luaL_argcheck(L, first > 0 || last < LUA_MAXINTEGER + first, 3, "too many elements to move");
     luaL_argcheck(L, to <= LUA_MAXINTEGER - (last - first), 4, "destination wrap around");
     lua_Integer count = last - first + 1;
-    /* Copy forward unless that would overwrite source elements. */
-    bool up = to > last || to <= first || (target != 1 && !lua_compare(L, 1, target, LUA_OPEQ));
+    /* If the destination starts within the source, copying forward would overwrite elements before
+     * they are read. */
+    bool is_backward =
+        to > first && to <= last && (target == 1 || lua_compare(L, 1, target, LUA_OPEQ));
     for (lua_Integer i = 0; i < count; i++) {
-        lua_Integer offset = up ? i : count - 1 - i;
-        machine_charge(L, 4);
+        lua_Integer offset = is_backward ? count - 1 - i : i;
+        machine_charge(L, COST_PER_MOVE);
         lua_geti(L, 1, first + offset);
         lua_seti(L, target, to + offset);
     }
@@ -153,16 +159,17 @@ static int table_unpack(lua_State *L)
     if (from > to) {
         return 0;
     }
-    lua_Unsigned count = (lua_Unsigned)to - (lua_Unsigned)from;
-    if (count >= MACHINE_VALUES_MAX || !lua_checkstack(L, (int)count + 1)) {
+    /* The number of results is one more than this, and could overflow. */
+    lua_Unsigned last_offset = (lua_Unsigned)to - (lua_Unsigned)from;
+    if (last_offset >= MACHINE_VALUES_MAX || !lua_checkstack(L, (int)last_offset + 1)) {
         return luaL_error(L, "too many results to unpack");
     }
     machine_cost_check_stack(L);
-    machine_charge(L, count);
-    for (lua_Unsigned i = 0; i <= count; i++) {
+    machine_charge(L, last_offset);
+    for (lua_Unsigned i = 0; i <= last_offset; i++) {
         lua_geti(L, 1, (lua_Integer)((lua_Unsigned)from + i));
     }
-    return (int)count + 1;
+    return (int)last_offset + 1;
 }
 
 /* ---- sort ---------------------------------------------------------------------------------- */
@@ -171,8 +178,8 @@ static int table_unpack(lua_State *L)
  * whereas Lua's quicksort picks pivots using the clock. */
 struct sort_state {
     lua_State *L;
-    int less; /* comparison function, or 0 to use the < operator */
-    int from; /* tables */
+    int less; /* stack index of the comparison function, or 0 to use the < operator */
+    int from; /* stack indexes of the two work tables, which swap roles after each pass */
     int to;
     lua_Integer count;
 };
@@ -181,7 +188,7 @@ struct sort_state {
 static bool top_is_less(struct sort_state *s)
 {
     lua_State *L = s->L;
-    machine_charge(L, 4);
+    machine_charge(L, COST_PER_COMPARISON);
     if (s->less == 0) {
         return lua_compare(L, -1, -2, LUA_OPLT);
     }
@@ -207,8 +214,9 @@ static void merge(struct sort_state *s, lua_Integer low, lua_Integer middle, lua
         if (b < high) {
             lua_rawgeti(L, s->from, b);
         }
-        bool take_b = a == middle || (b < high && top_is_less(s));
+        bool take_b = a == middle;
         if (a < middle && b < high) {
+            take_b = top_is_less(s); /* A tie goes to a, which keeps the sort stable. */
             lua_remove(L, take_b ? -2 : -1);
         }
         lua_rawseti(L, s->to, i);
