@@ -78,7 +78,7 @@ void proxy_push_leaf(lua_State *L, const struct st_node *node)
         lua_pushnil(L);
         return;
     }
-    machine_charge(L, node->value.size / 16);
+    machine_charge(L, node->value.size / MACHINE_BYTES_PER_UNIT);
     struct reader r = reader_of(node->value);
     size_t memory_bytes = 0;
     if (reader_peek(&r) == WIRE_NIL) {
@@ -100,7 +100,7 @@ static void push_child(lua_State *L, struct proxy *parent, const struct value_ke
     buffer_add_bytes(path, parent->place.path);
     st_path_add(path, key);
     struct proxy *p = push_view(L, st, buffer_bytes(path), parent->depth + 1);
-    p->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
+    st_tree_remember_kind(&st->tree, &p->place, kind);
 }
 
 /* Pushes the cached proxy of a top-level table. Returns NULL on a cache miss. */
@@ -127,6 +127,8 @@ static void cache_child(lua_State *L, struct st *st, int key_index)
     st->children_count++;
 }
 
+/* Pushes a view of the table parent[key]. key_index holds the same key as a Lua value. Only the
+ * views of top-level tables are cached. */
 static void push_table(lua_State *L, struct proxy *parent, const struct value_key *key,
                        int key_index, enum st_node_kind kind)
 {
@@ -137,7 +139,7 @@ static void push_table(lua_State *L, struct proxy *parent, const struct value_ke
     }
     struct proxy *cached = push_cached_child(L, st, key_index);
     if (cached != NULL) {
-        cached->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
+        st_tree_remember_kind(&st->tree, &cached->place, kind);
         return;
     }
     /* The cache differs between nodes, so a miss must cost no more than a hit. */
@@ -168,9 +170,10 @@ static int proxy_index(lua_State *L)
         lua_pushnil(L);
         return 1;
     }
+    /* A top-level table that is known to be expanded still exists, so it needs no lookup. */
     if (p->depth == 0) {
         const struct proxy *cached = push_cached_child(L, st, 2);
-        if (cached != NULL && cached->place.expanded_epoch == st->tree.epoch + 1) {
+        if (cached != NULL && st_tree_is_known_expanded(&st->tree, &cached->place)) {
             return 1;
         }
     }
@@ -220,6 +223,7 @@ enum err proxy_write_stored(struct value_writer *w, const struct proxy *p)
     if (e != ERR_OK) {
         return err_format(w->errmsg, e, "the value is too large");
     }
+    /* The contents may be nested too deeply for the place to which they are being copied. */
     struct reader written = reader_of(bytes_of(w->out->data + start, w->out->size - start));
     struct extent extent = read_extent(&written);
     if (!meter_spend(p->st->tree.meter, extent.values / ST_SCANNED_VALUES_PER_UNIT)) {
@@ -316,7 +320,8 @@ static int proxy_newindex(lua_State *L)
 
 /* ---- iterating ----------------------------------------------------------------------------- */
 
-/* Pushes the next key and value. At the end, pushes nothing and returns false. */
+/* Pushes the next key and value of p, which is at index 1. At the end, pushes nothing and returns
+ * false. */
 static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
 {
     if (p->kind == PROXY_DETACHED) {
@@ -373,7 +378,17 @@ int st_pairs(lua_State *L)
     return 3;
 }
 
-/* Upvalues: upper bound (or nil), first-iteration flag. */
+/* Returns true if the key at key_index is not below the bound at bound_index, which may be nil. */
+static bool has_reached_bound(lua_State *L, int key_index, int bound_index)
+{
+    struct value_key key, bound;
+    return value_key_get(L, bound_index, &bound) && value_key_get(L, key_index, &key) &&
+           value_key_compare(&key, &bound) >= 0;
+}
+
+/* Iterator of range(). Its second argument is the previous key, except in the first call, where it
+ * is the lower bound and may itself be returned. Upvalues: the upper bound or nil, and whether this
+ * is the first call. */
 static int next_in_range(lua_State *L)
 {
     struct proxy *p = check_proxy(L, 1);
@@ -387,11 +402,7 @@ static int next_in_range(lua_State *L)
         lua_pushboolean(L, 0);
         lua_replace(L, lua_upvalueindex(2));
     }
-    struct value_key key;
-    struct value_key to;
-    bool bounded = value_key_get(L, lua_upvalueindex(1), &to);
-    if (!push_next(L, p, from) ||
-        (bounded && value_key_get(L, -2, &key) && value_key_compare(&key, &to) >= 0)) {
+    if (!push_next(L, p, from) || has_reached_bound(L, -2, lua_upvalueindex(1))) {
         lua_pushnil(L);
         return 1;
     }
@@ -509,16 +520,9 @@ void st_set_writable(struct st *st, bool writable)
     st->writable = writable;
 }
 
-void st_end_command(lua_State *L, struct st *st, bool changed)
+/* Empties the table in place, because creating a new one could raise a memory error. */
+static void clear_child_cache(lua_State *L, struct st *st)
 {
-    st_tree_end_command(&st->tree);
-    tracked_end_command(L, st);
-    if (changed) {
-        st->tree.epoch++;
-    }
-    if (st->children_count <= CHILD_CACHE_MAX) {
-        return;
-    }
     lua_rawgeti(L, LUA_REGISTRYINDEX, st->children_ref);
     lua_pushnil(L);
     while (lua_next(L, -2)) {
@@ -529,4 +533,16 @@ void st_end_command(lua_State *L, struct st *st, bool changed)
     }
     lua_pop(L, 1);
     st->children_count = 0;
+}
+
+void st_end_command(lua_State *L, struct st *st, bool changed)
+{
+    st_tree_end_command(&st->tree);
+    tracked_end_command(L, st);
+    if (changed) {
+        st->tree.epoch++;
+    }
+    if (st->children_count > CHILD_CACHE_MAX) {
+        clear_child_cache(L, st);
+    }
 }

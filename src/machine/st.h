@@ -3,7 +3,7 @@
  *   st.users["ann"] = { name = "Ann", seen = 3 } -- nil deletes the subtree
  *   st.users["ann"].seen = 4
  *   for name, user in pairs(st.users) do ... end -- ordered: integers, floats, strings
- *   #st.queue -- largest n such that keys 1..n exist
+ *   #st.queue -- length of a sequence; see st_tree_length()
  *
  * Keys are integers, floats or strings. Values are booleans, numbers, strings, mk.null or tables of
  * these. A table may be modified during iteration, which resumes after the last key returned.

@@ -23,7 +23,8 @@ const struct st_index *st_index_build(struct st_indexes *all, struct bytes table
     free(index->offsets);
     struct st_elements e = st_elements_of(table);
     *index = (struct st_index){.table = table, .array = e.array};
-    index->offsets = alloc_resize(NULL, (size_t)e.left + 1, sizeof *index->offsets);
+    const size_t offsets_count = (size_t)e.left + 1; /* includes the end offset */
+    index->offsets = alloc_resize(NULL, offsets_count, sizeof *index->offsets);
     struct value_key key;
     struct bytes value;
     uint32_t offset = (uint32_t)(e.reader.at - table.data);

@@ -24,6 +24,7 @@ struct st_indexes {
 
 /* Returns the cached index of table, or NULL. */
 const struct st_index *st_index_find(const struct st_indexes *all, struct bytes table);
+/* Indexes table in place of the oldest entry, whose index becomes invalid. */
 const struct st_index *st_index_build(struct st_indexes *all, struct bytes table);
 void st_index_clear(struct st_indexes *all);
 

@@ -59,44 +59,42 @@ bool st_inline_get(struct bytes table, const struct value_key *key, struct bytes
 struct merge_iterator {
     struct st_elements elements;
     const struct value_key *key;
-    struct bytes value;
-    bool merged; /* the change has been applied */
-    bool has_lookahead;
+    struct bytes value; /* empty if the update deletes the key */
+    bool merged;        /* the update has been applied */
+    bool has_lookahead; /* next_key and next_value hold an element that is not yet returned */
     struct value_key next_key;
     struct bytes next_value;
 };
 
 static bool merge_next(struct merge_iterator *merge, struct value_key *key, struct bytes *value)
 {
-    for (;;) {
-        if (!merge->has_lookahead) {
-            merge->has_lookahead =
-                st_elements_next(&merge->elements, &merge->next_key, &merge->next_value);
-        }
-        int order = 1;
-        if (!merge->merged) {
-            order = merge->has_lookahead ? value_key_compare(merge->key, &merge->next_key) : -1;
+    if (!merge->has_lookahead) {
+        merge->has_lookahead =
+            st_elements_next(&merge->elements, &merge->next_key, &merge->next_value);
+    }
+    if (!merge->merged) {
+        /* After the last element, the update is all that remains. */
+        int order = merge->has_lookahead ? value_key_compare(merge->key, &merge->next_key) : -1;
+        if (order == 0) {
+            merge->has_lookahead = false; /* The update replaces this element. */
         }
         if (order <= 0) {
             merge->merged = true;
-            if (order == 0) {
-                merge->has_lookahead = false; /* The update replaces this element. */
-            }
             if (merge->value.size == 0) {
-                continue;
+                return merge_next(merge, key, value);
             }
             *key = *merge->key;
             *value = merge->value;
             return true;
         }
-        if (!merge->has_lookahead) {
-            return false;
-        }
-        merge->has_lookahead = false;
-        *key = merge->next_key;
-        *value = merge->next_value;
-        return true;
     }
+    if (!merge->has_lookahead) {
+        return false;
+    }
+    merge->has_lookahead = false;
+    *key = merge->next_key;
+    *value = merge->next_value;
+    return true;
 }
 
 void st_inline_put(struct bytes table, const struct value_key *key, struct bytes value,
@@ -107,6 +105,7 @@ void st_inline_put(struct bytes table, const struct value_key *key, struct bytes
     struct value_key each_key;
     struct bytes each_value;
 
+    /* The header needs the count and the kind of the result, so a first pass determines them. */
     struct merge_iterator merge = start;
     uint32_t count = 0;
     bool sequence = true;

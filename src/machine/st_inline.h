@@ -25,6 +25,7 @@ struct st_elements st_elements_of(struct bytes table);
 /* Returns false at the end. key and value point into the table. */
 bool st_elements_next(struct st_elements *e, struct value_key *key, struct bytes *value);
 
+/* Returns false if the key does not exist. value points into the table. */
 bool st_inline_get(struct bytes table, const struct value_key *key, struct bytes *value);
 /* Appends a copy of table with key set to value, or removed if value is empty. An emptied array
  * remains an array. */

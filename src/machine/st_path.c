@@ -2,7 +2,8 @@
 
 #include <string.h>
 
-enum { TAG_INTEGER = 0x02, TAG_FLOAT = 0x03, TAG_STRING = 0x04, NUMBER_BYTES = 9 };
+enum { TAG_INTEGER = 0x02, TAG_FLOAT = 0x03, TAG_STRING = 0x04 };
+enum { NUMBER_BYTES = 1 + 8 }; /* including the tag */
 /* Escape codes that follow a zero byte in a string. */
 enum { END_OF_STRING = 0x01, ESCAPED_ZERO = 0xff };
 
@@ -70,15 +71,18 @@ void st_path_add(struct buffer *path, const struct value_key *key)
     }
 }
 
+/* Implements st_path_parse() for a component that begins with TAG_STRING. */
 static size_t parse_string(struct bytes rest, struct value_key *out, struct buffer *scratch)
 {
     const uint8_t *start = rest.data + 1;
     const uint8_t *end = rest.data + rest.size;
+    /* If the first zero byte ends the string, there is nothing to unescape or copy. */
     const uint8_t *zero = memchr(start, 0, (size_t)(end - start));
     if (zero != NULL && zero + 1 < end && zero[1] == END_OF_STRING) {
         out->string = bytes_of(start, (size_t)(zero - start));
         return (size_t)(zero + 2 - rest.data);
     }
+    /* Copy up to the first zero byte that is not escaped, which must begin the terminator. */
     buffer_clear(scratch);
     uint8_t *to = buffer_reserve(scratch, rest.size);
     const uint8_t *at = start;
@@ -126,7 +130,11 @@ void st_path_format(struct bytes components, struct buffer *out)
     enum { SHOWN_BYTES_MAX = 40 };
     struct buffer scratch = {0};
     struct value_key key;
-    for (size_t size; (size = st_path_parse(components, &key, &scratch)) > 0;) {
+    for (;;) {
+        const size_t size = st_path_parse(components, &key, &scratch);
+        if (size == 0) {
+            break;
+        }
         if (key.kind == VALUE_KEY_INTEGER) {
             buffer_add_format(out, "[%lld]", (long long)key.integer);
         } else if (key.kind == VALUE_KEY_FLOAT) {

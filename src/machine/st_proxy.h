@@ -9,12 +9,12 @@
 struct st {
     struct st_tree tree;
     bool writable;
-    bool has_unwritten; /* the running command has assigned a table; see st_tracked.c */
-    struct buffer encoded;
+    bool has_unwritten;    /* the running command has assigned a table; see st_tracked.c */
+    struct buffer encoded; /* result of proxy_encode() */
+    int root_ref;          /* registry reference to the view of the root */
     /* Cache of views of top-level tables. Entries are never evicted during a command, so proxy
      * identity does not depend on earlier commands. */
     int children_ref;
-    int root_ref;
     size_t children_count;
     size_t prefix_bytes;
     uint8_t prefix[];
@@ -45,10 +45,10 @@ struct proxy *proxy_push(lua_State *L, struct st *st, struct bytes path, int use
 void proxy_push_leaf(lua_State *L, const struct st_node *node);
 /* Reads the key at index 2 for an assignment to p, and checks that p is writable. [-0, +0, e] */
 struct value_key proxy_check_assignment(lua_State *L, const struct proxy *p);
-/* Encodes the value at index for storage in p. The result is valid until the next call. The caller
+/* Encodes the value at index for storage in p. The result replaces p->st->encoded. The caller
  * sets the limits and callbacks of w. Errors: see value_write(), with the reason in w. */
 enum err proxy_encode(lua_State *L, const struct proxy *p, int index, struct value_writer *w);
-/* Like proxy_encode(), with the limits of a single entry. [-0, +0, e] */
+/* Like proxy_encode(), with the limits of a single entry. Returns p->st->encoded. [-0, +0, e] */
 struct bytes proxy_check_value(lua_State *L, const struct proxy *p, int index);
 /* Sets p[key] in the state, or deletes it if value is empty. [-0, +0, e] */
 void proxy_store(lua_State *L, struct proxy *p, const struct value_key *key, struct bytes value);

@@ -52,6 +52,12 @@ static const char number_slots_key;
 
 /* ---- slots ----------------------------------------------------------------------------------- */
 
+/* Returns the proxy at index, or NULL for any other value. */
+static const struct proxy *to_proxy(lua_State *L, int index)
+{
+    return st_is_proxy(L, index) ? lua_touserdata(L, index) : NULL;
+}
+
 static struct proxy *push_tracked(lua_State *L, struct st *st, struct bytes path)
 {
     struct proxy *p = proxy_push(L, st, path, USER_VALUES);
@@ -78,24 +84,36 @@ static bool push_slot_key(lua_State *L, int index)
     return true;
 }
 
-/* Pushes the occupant of a slot and returns true, or pushes nothing. [-0, +0|1, m] */
+/* Pushes the occupant of a slot and returns true, or pushes nothing. `table` and `key` are absolute
+ * indexes. [-0, +0|1, m] */
 static bool push_slot(lua_State *L, int table, int key)
 {
-    int top = lua_gettop(L);
+    const int top = lua_gettop(L);
+    const int slot_key = top + 1;
     bool is_nested = push_slot_key(L, key);
-    bool exists = lua_getiuservalue(L, table, SLOTS) != LUA_TNIL &&
-                  (!is_nested || lua_rawgetp(L, -1, &number_slots_key) != LUA_TNIL);
-    lua_pushvalue(L, top + 1);
-    exists = exists && lua_rawget(L, -2) != LUA_TNIL;
+    /* Each step pushes the table in which the next one looks. */
+    bool exists = lua_getiuservalue(L, table, SLOTS) != LUA_TNIL;
+    if (exists && is_nested) {
+        exists = lua_rawgetp(L, -1, &number_slots_key) != LUA_TNIL;
+    }
+    if (exists) {
+        lua_pushvalue(L, slot_key);
+        exists = lua_rawget(L, -2) != LUA_TNIL;
+    }
+    if (!exists) {
+        lua_settop(L, top);
+        return false;
+    }
     lua_replace(L, top + 1);
-    lua_settop(L, exists ? top + 1 : top);
-    return exists;
+    lua_settop(L, top + 1);
+    return true;
 }
 
 /* Pops a value into a slot. [-1, +0, m] */
 static void set_slot(lua_State *L, int table, int key)
 {
-    int value = lua_gettop(L);
+    const int value = lua_gettop(L);
+    const int slot_key = value + 1;
     bool is_nested = push_slot_key(L, key);
     if (lua_getiuservalue(L, table, SLOTS) == LUA_TNIL) {
         lua_newtable(L);
@@ -105,9 +123,9 @@ static void set_slot(lua_State *L, int table, int key)
     if (is_nested && lua_rawgetp(L, -1, &number_slots_key) == LUA_TNIL) {
         lua_newtable(L);
         lua_pushvalue(L, -1);
-        lua_rawsetp(L, -4, &number_slots_key);
+        lua_rawsetp(L, -4, &number_slots_key); /* slots, nil, new table, new table */
     }
-    lua_pushvalue(L, value + 1);
+    lua_pushvalue(L, slot_key);
     lua_pushvalue(L, value);
     lua_rawset(L, -3);
     lua_settop(L, value - 1);
@@ -135,7 +153,7 @@ static struct bytes child_path(const struct proxy *parent, const struct value_ke
 static bool is_stored_at(lua_State *L, int index, const struct proxy *parent,
                          const struct value_key *key)
 {
-    const struct proxy *p = st_is_proxy(L, index) ? lua_touserdata(L, index) : NULL;
+    const struct proxy *p = to_proxy(L, index);
     return p != NULL && p->kind == PROXY_ATTACHED &&
            bytes_equal(p->place.path, child_path(parent, key));
 }
@@ -163,8 +181,8 @@ static void detach_from(lua_State *L, int index, struct bytes stored)
     while (st_elements_next(&elements, &key, &value)) {
         machine_charge(L, COST_PER_SLOT);
         value_key_push(L, &key);
-        if (push_slot(L, index, top + 1) && is_stored_at(L, -1, p, &key)) {
-            detach_from(L, top + 2, value);
+        if (push_slot(L, index, lua_gettop(L)) && is_stored_at(L, -1, p, &key)) {
+            detach_from(L, lua_gettop(L), value);
         }
         lua_settop(L, top);
     }
@@ -194,7 +212,7 @@ static void detach(lua_State *L, int index)
 bool st_push_contents(lua_State *L, int index)
 {
     index = lua_absindex(L, index);
-    const struct proxy *p = st_is_proxy(L, index) ? lua_touserdata(L, index) : NULL;
+    const struct proxy *p = to_proxy(L, index);
     if (p == NULL || p->kind != PROXY_DETACHED) {
         return false;
     }
@@ -203,14 +221,19 @@ bool st_push_contents(lua_State *L, int index)
     if (!has_slots(L, index)) {
         return true;
     }
-    /* This happens once per table, and unpacking has paid for each element. Every slot has one. */
-    int contents = lua_gettop(L);
+    /* Move the occupants of the slots into the contents. Each slot has an element there, if only a
+     * placeholder, so the loop finds all of them and adds no key. It is not charged, because it
+     * runs once per table and unpacking has paid for each element. */
+    const int contents = lua_gettop(L);
+    const int key = contents + 1;
     luaL_checkstack(L, 8, NULL);
-    for (lua_pushnil(L); lua_next(L, contents); lua_settop(L, contents + 1)) {
-        lua_copy(L, -2, -1);
-        if (push_slot(L, index, contents + 1)) {
+    lua_pushnil(L);
+    while (lua_next(L, contents)) {
+        lua_copy(L, key, -1); /* Replace the value with a copy of the key for lua_rawset(). */
+        if (push_slot(L, index, key)) {
             lua_rawset(L, contents);
         }
+        lua_settop(L, key);
     }
     lua_pushnil(L);
     lua_setiuservalue(L, index, SLOTS);
@@ -228,8 +251,11 @@ void tracked_wrap(lua_State *L, int index)
 /* Returns the position of the first key within the bound, in the sorted list at index. */
 static lua_Integer seek_key(lua_State *L, int keys, struct st_lower_bound from)
 {
+    if (from.key == NULL) {
+        return 1;
+    }
     lua_Integer low = 1;
-    lua_Integer high = from.key == NULL ? 1 : (lua_Integer)lua_rawlen(L, keys) + 1;
+    lua_Integer high = (lua_Integer)lua_rawlen(L, keys) + 1;
     while (low < high) {
         lua_Integer middle = low + (high - low) / 2;
         struct value_key key;
@@ -255,7 +281,8 @@ bool tracked_push_next(lua_State *L, struct st_lower_bound from)
     st_push_contents(L, 1);
     machine_contents_push(L, contents);
     lua_replace(L, contents);
-    /* The keys are missing in later steps if the table was detached during the iteration. */
+    /* The first step of an iteration sorts the keys. A later step must do so if the table was
+     * detached during the iteration. */
     bool is_first_step = from.key == NULL || from.inclusive;
     if (lua_getiuservalue(L, 1, SORTED_KEYS) == LUA_TNIL || is_first_step) {
         lua_pop(L, 1);
@@ -263,11 +290,12 @@ bool tracked_push_next(lua_State *L, struct st_lower_bound from)
         lua_pushvalue(L, keys);
         lua_setiuservalue(L, 1, SORTED_KEYS);
     }
+    /* Skip the keys whose elements have been removed since the sort. */
     for (lua_Integer i = seek_key(L, keys, from); lua_rawgeti(L, keys, i) != LUA_TNIL; i++) {
         machine_charge(L, COST_PER_SLOT);
         lua_pushvalue(L, -1);
         if (lua_rawget(L, contents) != LUA_TNIL) {
-            lua_rotate(L, contents, 2);
+            lua_rotate(L, contents, 2); /* key, value, contents, keys */
             lua_settop(L, top + 2);
             return true;
         }
@@ -279,7 +307,8 @@ bool tracked_push_next(lua_State *L, struct st_lower_bound from)
 
 /* ---- reading and assigning ------------------------------------------------------------------- */
 
-/* Pushes the value of a stored element that has no slot. t is at index 1. */
+/* Pushes the value of a stored element that has no slot, from the attached table at index 1. For a
+ * table, this creates the proxy and its slot. */
 static void push_stored(lua_State *L, int key_index, const struct st_node *node)
 {
     if (node->kind != ST_INLINE && node->kind != ST_EXPANDED) {
@@ -291,7 +320,7 @@ static void push_stored(lua_State *L, int key_index, const struct st_node *node)
     value_key_get(L, key_index, &key);
     struct proxy *p = push_tracked(L, parent->st, child_path(parent, &key));
     p->depth = parent->depth + 1;
-    p->place.expanded_epoch = node->kind == ST_EXPANDED ? p->st->tree.epoch + 1 : 0;
+    st_tree_remember_kind(&p->st->tree, &p->place, node->kind);
     lua_pushvalue(L, -1);
     set_slot(L, 1, key_index);
 }
@@ -345,51 +374,58 @@ static void record_assignment(lua_State *L, struct st *st)
     lua_pop(L, 1);
 }
 
-static int tracked_newindex(lua_State *L)
+/* Assigns to the attached table p. The stack holds p, the key and the value. */
+static void assign_attached(lua_State *L, struct proxy *p)
 {
+    enum { TABLE = 1, KEY, VALUE, OCCUPANT };
     static const uint8_t placeholder[] = {0xc2}; /* false */
-    struct proxy *p = lua_touserdata(L, 1);
     struct machine_run *run = machine_current_run(L);
-    machine_charge(L, COST_PER_SLOT);
-    if (st_push_contents(L, 1)) {
-        if (lua_isnil(L, 3)) {
-            run->meter.removed++;
-        }
-        lua_replace(L, 1);
-        lua_settable(L, 1);
-        return 0;
-    }
     struct value_key key = proxy_check_assignment(L, p);
-    bool is_table = lua_istable(L, 3) || st_is_proxy(L, 3);
+    bool is_table = lua_istable(L, VALUE) || st_is_proxy(L, VALUE);
     struct bytes value = {0};
     if (is_table) {
         value = bytes_of(placeholder, sizeof placeholder);
-    } else if (!lua_isnil(L, 3)) {
-        value = proxy_check_value(L, p, 3);
+    } else if (!lua_isnil(L, VALUE)) {
+        value = proxy_check_value(L, p, VALUE);
     }
-    bool has_slot = push_slot(L, 1, 2);
-    if (has_slot && lua_rawequal(L, 3, 4)) {
-        return 0;
+    bool has_slot = push_slot(L, TABLE, KEY);
+    if (has_slot && lua_rawequal(L, VALUE, OCCUPANT)) {
+        return;
     }
     /* An error below would leave the slots and the state in disagreement. */
     run->is_inconsistent = true;
-    bool replaces_stored = has_slot && is_stored_at(L, 4, p, &key);
+    bool replaces_stored = has_slot && is_stored_at(L, OCCUPANT, p, &key);
     if (replaces_stored) {
-        detach(L, 4);
+        detach(L, OCCUPANT);
     }
-    bool has_placeholder = has_slot && !replaces_stored;
-    if (!is_table || !has_placeholder) {
+    /* If one assigned table replaces another, the state already holds the placeholder. */
+    bool keeps_placeholder = is_table && has_slot && !replaces_stored;
+    if (!keeps_placeholder) {
         proxy_store(L, p, &key, value);
     }
     if (is_table) {
-        lua_pushvalue(L, 3);
-        set_slot(L, 1, 2);
+        lua_pushvalue(L, VALUE);
+        set_slot(L, TABLE, KEY);
         record_assignment(L, p->st);
     } else if (has_slot) {
         lua_pushnil(L);
-        set_slot(L, 1, 2);
+        set_slot(L, TABLE, KEY);
     }
     run->is_inconsistent = false;
+}
+
+static int tracked_newindex(lua_State *L)
+{
+    machine_charge(L, COST_PER_SLOT);
+    if (!st_push_contents(L, 1)) {
+        assign_attached(L, lua_touserdata(L, 1));
+        return 0;
+    }
+    if (lua_isnil(L, 3)) { /* The metering hook counts only direct assignments to Lua tables. */
+        machine_current_run(L)->meter.removed++;
+    }
+    lua_replace(L, 1); /* contents, key, value */
+    lua_settable(L, 1);
     return 0;
 }
 
@@ -398,13 +434,14 @@ static int tracked_newindex(lua_State *L)
 /* The encoding of a table that has slots. */
 struct merge {
     struct value_writer *w;
-    struct buffer stored;
+    struct buffer stored; /* the table as the state holds it, with placeholders */
     enum err err;
 };
 
 /* Writes the stored elements of the attached table at index 1, or the occupants of their slots. */
 static enum err write_attached(lua_State *L, struct merge *merge)
 {
+    enum { TABLE = 1, KEY, OCCUPANT };
     struct value_writer *w = merge->w;
     const struct proxy *p = lua_touserdata(L, 1);
     struct value_writer stored = *w;
@@ -429,15 +466,18 @@ static enum err write_attached(lua_State *L, struct merge *merge)
             value_key_write(w->out, &key);
         }
         value_key_push(L, &key);
-        if (push_slot(L, 1, 2) && (!is_stored_at(L, 3, p, &key) || has_slots(L, 3))) {
-            e = value_write(w, 3);
+        /* The stored bytes are outdated if the occupant was assigned, and may be outdated if it has
+         * slots of its own. */
+        if (push_slot(L, TABLE, KEY) &&
+            (!is_stored_at(L, OCCUPANT, p, &key) || has_slots(L, OCCUPANT))) {
+            e = value_write(w, OCCUPANT);
         } else {
             write_raw(w->out, value);
         }
         if (e == ERR_OK && w->out->size > w->end_bytes_max) {
             e = err_format(w->errmsg, ERR_TOO_LARGE, "the value is too large");
         }
-        lua_settop(L, 1);
+        lua_settop(L, TABLE);
     }
     w->depth--;
     return e;
@@ -459,10 +499,11 @@ enum err tracked_write(struct value_writer *w, int index)
     if (!lua_checkstack(L, 8)) {
         return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
     }
+    /* Unless a slot can hold an assigned table, the state is current. */
     if (p->kind == PROXY_ATTACHED && (!p->st->has_unwritten || !has_slots(L, index))) {
         return proxy_write_stored(w, p);
     }
-    if (!has_slots(L, index)) {
+    if (!has_slots(L, index)) { /* The table is detached, and its contents may stay packed. */
         lua_getiuservalue(L, index, CONTENTS);
         enum err e = value_write(w, -1);
         lua_pop(L, 1);
@@ -491,7 +532,8 @@ static enum err reject_shared(struct value_writer *w)
                       "of the original");
 }
 
-/* ctx is the set of tables that have been written. */
+/* Rejects a table that has already been written. ctx maps the address of each such table to its
+ * ordinal number. pair_map_put() returns the earlier number if the address is present. */
 static enum err visit_table_once(struct value_writer *w, int index, void *ctx)
 {
     struct pair_map *written = ctx;
@@ -503,7 +545,7 @@ static enum err visit_table_once(struct value_writer *w, int index, void *ctx)
 /* A table that is still attached already has a place in the state. */
 static enum err write_detached_only(struct value_writer *w, int index, void *ctx)
 {
-    const struct proxy *p = st_is_proxy(w->L, index) ? lua_touserdata(w->L, index) : NULL;
+    const struct proxy *p = to_proxy(w->L, index);
     return p != NULL && p->kind == PROXY_ATTACHED ? reject_shared(w) : st_write(w, index, ctx);
 }
 
@@ -518,16 +560,19 @@ static int raise_unwritable(lua_State *L, const struct proxy *p, const struct va
     return luaL_error(L, "%s (at st%s%s)", w->errmsg->text, buffer_text(place), w->where);
 }
 
-/* Writes and pushes the occupant of a slot, if it still has one. The table and key are at indexes 3
- * and 4. */
+/* Stack of flush_assignments(). */
+enum { FLUSH_WRITTEN = 1, FLUSH_LIST, FLUSH_TABLE, FLUSH_KEY, FLUSH_OCCUPANT };
+
+/* Writes and pushes the occupant of a slot. Does nothing if the slot has since been emptied or its
+ * table detached. */
 static void flush_slot(lua_State *L, struct pair_map *written)
 {
-    struct proxy *p = lua_touserdata(L, 3);
-    if (p->kind != PROXY_ATTACHED || !push_slot(L, 3, 4)) {
+    struct proxy *p = lua_touserdata(L, FLUSH_TABLE);
+    if (p->kind != PROXY_ATTACHED || !push_slot(L, FLUSH_TABLE, FLUSH_KEY)) {
         return;
     }
     struct value_key key;
-    value_key_get(L, 4, &key);
+    value_key_get(L, FLUSH_KEY, &key);
     /* st_tree_set() splits a bulky table, so the limits of a single entry do not apply. */
     struct errmsg errmsg = {.text = ""};
     struct value_writer w = {.end_bytes_max = SIZE_MAX,
@@ -536,26 +581,27 @@ static void flush_slot(lua_State *L, struct pair_map *written)
                              .table = visit_table_once,
                              .userdata = write_detached_only,
                              .ctx = written};
-    if (proxy_encode(L, p, 5, &w) != ERR_OK) {
+    if (proxy_encode(L, p, FLUSH_OCCUPANT, &w) != ERR_OK) {
         raise_unwritable(L, p, &key, &w);
     }
     proxy_store(L, p, &key, buffer_bytes(&p->st->encoded));
     lua_pushnil(L); /* The same key may occur again in the list. */
-    set_slot(L, 3, 4);
+    set_slot(L, FLUSH_TABLE, FLUSH_KEY);
 }
 
 /* Argument: the set of tables that have been written. */
 static int flush_assignments(lua_State *L)
 {
-    struct pair_map *written = lua_touserdata(L, 1);
+    struct pair_map *written = lua_touserdata(L, FLUSH_WRITTEN);
     lua_rawgetp(L, LUA_REGISTRYINDEX, &assignments_key);
-    for (lua_Integer i = 1; lua_rawgeti(L, 2, i) != LUA_TNIL; i += 2) {
-        lua_rawgeti(L, 2, i + 1);
+    for (lua_Integer i = 1; lua_rawgeti(L, FLUSH_LIST, i) != LUA_TNIL; i += 2) {
+        lua_rawgeti(L, FLUSH_LIST, i + 1);
         flush_slot(L, written);
-        /* The set holds addresses, so the occupant must stay alive in place of its key. Otherwise a
-         * new table could reuse its address, on those nodes that happen to collect it. */
-        lua_rawseti(L, 2, i + 1);
-        lua_settop(L, 2);
+        /* The set holds addresses, so the list keeps the occupant alive in place of its key.
+         * Otherwise a new table could reuse its address, on those nodes that happen to collect it.
+         * If there was no occupant, this puts the key back. */
+        lua_rawseti(L, FLUSH_LIST, i + 1);
+        lua_settop(L, FLUSH_LIST);
     }
     return 0;
 }

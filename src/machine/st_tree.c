@@ -19,7 +19,14 @@ enum { BEYOND_SUBTREE = 0xff, BEFORE_SUBTREE = 0x01 };
 enum {
     COST_PER_ENTRY = 16,
     COST_PER_STEP = 8, /* per cursor step */
+    COST_PER_SCAN = 2, /* of an inline table, in addition to its values */
     BYTES_PER_UNIT = 16,
+    /* Cost of rewriting an inline table, by its size and by the path to the change within it. */
+    REWRITTEN_BYTES_PER_UNIT = 2,
+    COST_PER_NESTED_PATH_BYTE = 4,
+    TABLE_HEADER_BYTES_MAX = 5, /* in MessagePack */
+    /* The root, the nested tables, and an element of the deepest one. */
+    PATH_ENDS_MAX = 1 + VALUE_DEPTH_MAX + 1,
     DELETE_BATCH_SIZE = 256,
     DUMP_PAGE_BYTES = 256 * 1024,
     /* Expanding a table beyond either size takes more than half of a command's budget. */
@@ -58,12 +65,13 @@ static struct st_node decode_node(struct bytes value)
  * element are free, because st_elements_next() does not parse them. */
 static bool charge_inline_scan(struct st_tree *t, struct bytes table)
 {
-    if (!meter_spend(t->meter, 2)) {
+    if (!meter_spend(t->meter, COST_PER_SCAN)) {
         return false;
     }
     struct st_elements e = st_elements_of(table);
     uint64_t values = 0;
-    for (uint64_t left = (uint64_t)e.left * (e.array ? 1 : 2); left > 0; left--) {
+    const uint64_t keys_and_values = (uint64_t)e.left * (e.array ? 1 : 2);
+    for (uint64_t left = keys_and_values; left > 0; left--) {
         values += left > 1 ? read_skip(&e.reader) : 1;
     }
     return meter_spend(t->meter, values);
@@ -76,7 +84,10 @@ static bool is_large(struct bytes table)
 
 static bool satisfies_bound(const struct value_key *key, struct st_lower_bound from)
 {
-    int order = from.key == NULL ? 1 : value_key_compare(key, from.key);
+    if (from.key == NULL) {
+        return true;
+    }
+    int order = value_key_compare(key, from.key);
     return order > 0 || (order == 0 && from.inclusive);
 }
 
@@ -90,7 +101,8 @@ static const struct st_index *get_index(struct st_tree *t, struct bytes table)
     return index;
 }
 
-/* Finds the first element of an inline table that satisfies the lower bound. */
+/* Finds the first element of an inline table that satisfies the lower bound. Returns false if there
+ * is none or the budget is exhausted. */
 static bool seek_inline(struct st_tree *t, struct bytes table, struct st_lower_bound from,
                         struct value_key *key, struct bytes *value)
 {
@@ -136,17 +148,22 @@ static struct bytes current_path(const struct st_tree *t)
     return buffer_bytes(&t->path);
 }
 
+static void set_path(struct st_tree *t, struct bytes path)
+{
+    buffer_clear(&t->path);
+    buffer_add_bytes(&t->path, path);
+}
+
 /* Sets t->path to the path of table[key]. */
 static void set_child_path(struct st_tree *t, struct bytes table, const struct value_key *key)
 {
-    buffer_clear(&t->path);
-    buffer_add_bytes(&t->path, table);
+    set_path(t, table);
     st_path_add(&t->path, key);
 }
 
 /* Computes the end offset of each path component, with the root in ends[0]. Returns the component
  * count. */
-static size_t path_ends(struct st_tree *t, struct bytes path, size_t ends[VALUE_DEPTH_MAX + 2])
+static size_t path_ends(struct st_tree *t, struct bytes path, size_t ends[PATH_ENDS_MAX])
 {
     size_t count = 0;
     ends[0] = t->root_bytes;
@@ -178,18 +195,21 @@ static struct st_node find_inline(struct st_tree *t, struct bytes table, struct 
     return node;
 }
 
-/* Finds the state entry for path or for its enclosing inline table. Sets *at_bytes to that entry's
- * key length. */
-static bool find_entry(struct st_tree *t, struct bytes path, size_t *at_bytes, struct bytes *value)
+/* Finds the state entry for path or for its enclosing inline table. Sets *entry_key_bytes to that
+ * entry's key length. */
+static bool find_entry(struct st_tree *t, struct bytes path, size_t *entry_key_bytes,
+                       struct bytes *value)
 {
     if (state_get(t->state, path, value)) {
-        *at_bytes = path.size;
+        *entry_key_bytes = path.size;
         return true;
     }
-    size_t ends[VALUE_DEPTH_MAX + 2];
+    size_t ends[PATH_ENDS_MAX];
+    /* Try the ancestors from the parent upward, except the root, which has no entry. Only the first
+     * one that has an entry can contain the path. */
     for (size_t i = path_ends(t, path, ends); i-- > 1;) {
         if (state_get(t->state, bytes_of(path.data, ends[i]), value)) {
-            *at_bytes = ends[i];
+            *entry_key_bytes = ends[i];
             return decode_node(*value).kind == ST_INLINE;
         }
     }
@@ -201,25 +221,26 @@ struct st_node st_tree_find(struct st_tree *t, struct bytes path)
     if (path.size == t->root_bytes) {
         return (struct st_node){.kind = ST_EXPANDED};
     }
-    size_t at_bytes;
+    size_t entry_key_bytes;
     struct bytes value;
-    if (!find_entry(t, path, &at_bytes, &value)) {
+    if (!find_entry(t, path, &entry_key_bytes, &value)) {
         return (struct st_node){.kind = ST_ABSENT};
     }
-    if (at_bytes == path.size) {
+    if (entry_key_bytes == path.size) {
         return decode_node(value);
     }
-    return find_inline(t, value, bytes_of(path.data + at_bytes, path.size - at_bytes));
+    return find_inline(t, value,
+                       bytes_of(path.data + entry_key_bytes, path.size - entry_key_bytes));
 }
 
 /* Resolves a table, skipping the lookup if it is known to be expanded. */
 static struct st_node find_table(struct st_tree *t, struct st_table_ref *table)
 {
-    if (table->expanded_epoch == t->epoch + 1) {
+    if (st_tree_is_known_expanded(t, table)) {
         return (struct st_node){.kind = ST_EXPANDED};
     }
     struct st_node node = st_tree_find(t, table->path);
-    table->expanded_epoch = node.kind == ST_EXPANDED ? t->epoch + 1 : 0;
+    st_tree_remember_kind(t, table, node.kind);
     return node;
 }
 
@@ -266,7 +287,8 @@ static enum err store_expanded(struct st_tree *t, struct bytes table)
     return err;
 }
 
-/* Returns true if a table that is being stored should be expanded at once. */
+/* Returns true if a table that is being stored should be expanded at once. Charges for the scan if
+ * it needs one to decide. */
 static bool needs_expansion(struct st_tree *t, struct bytes table)
 {
     uint64_t count = st_elements_of(table).left;
@@ -305,6 +327,7 @@ static enum err delete_subtree(struct st_tree *t)
     if (!state_get(t->state, current_path(t), &old)) {
         return ERR_OK;
     }
+    /* Indexes refer to large tables by address, and this entry may be or contain one. */
     if (is_large(old) || is_marker(old)) {
         st_index_clear(&t->indexes);
     }
@@ -377,29 +400,32 @@ static enum err expand_inline(struct st_tree *t, struct bytes path, struct bytes
     st_index_clear(&t->indexes);
     buffer_clear(&t->rewritten); /* copy before the entry is overwritten */
     buffer_add_bytes(&t->rewritten, whole);
-    buffer_clear(&t->path);
-    buffer_add_bytes(&t->path, path);
+    set_path(t, path);
     return store_expanded(t, buffer_bytes(&t->rewritten));
 }
 
+/* Sets an element of a table that is inline, or nested in an inline table. A small entry is
+ * rewritten whole. A large one is expanded by one level, and the assignment starts over. */
 static enum err set_inline(struct st_tree *t, struct bytes table, const struct value_key *key,
                            struct bytes value)
 {
-    size_t at_bytes;
+    size_t entry_key_bytes;
     struct bytes whole;
-    if (!find_entry(t, table, &at_bytes, &whole)) {
+    if (!find_entry(t, table, &entry_key_bytes, &whole)) {
         return ERR_NOT_FOUND;
     }
     if (is_large(whole)) {
-        enum err e = expand_inline(t, bytes_of(table.data, at_bytes), whole);
+        enum err e = expand_inline(t, bytes_of(table.data, entry_key_bytes), whole);
         if (e != ERR_OK) {
             return e;
         }
         struct st_table_ref place = {.path = table};
         return st_tree_set(t, &place, key, value);
     }
-    struct bytes rest = bytes_of(table.data + at_bytes, table.size - at_bytes);
-    if (!meter_spend(t->meter, 8 * whole.size / BYTES_PER_UNIT + 4 * rest.size)) {
+    struct bytes rest = bytes_of(table.data + entry_key_bytes, table.size - entry_key_bytes);
+    const uint64_t cost =
+        whole.size / REWRITTEN_BYTES_PER_UNIT + COST_PER_NESTED_PATH_BYTE * rest.size;
+    if (!meter_spend(t->meter, cost)) {
         return ERR_TIMEOUT;
     }
     buffer_clear(&t->rewritten);
@@ -407,8 +433,7 @@ static enum err set_inline(struct st_tree *t, struct bytes table, const struct v
     if (e != ERR_OK) {
         return e;
     }
-    buffer_clear(&t->path);
-    buffer_add(&t->path, table.data, at_bytes);
+    set_path(t, bytes_of(table.data, entry_key_bytes));
     struct bytes rewritten = buffer_bytes(&t->rewritten);
     return is_large(rewritten) ? store_expanded(t, rewritten) : put(t, rewritten);
 }
@@ -437,8 +462,8 @@ static bool begins_with(struct bytes key, struct bytes prefix)
 }
 
 /* Decodes the key at the cursor. Returns false if the cursor is outside the table. */
-static bool element_key(struct st_tree *t, const struct state_cursor *c, struct bytes table,
-                        struct value_key *key)
+static bool read_element_key(struct st_tree *t, const struct state_cursor *c, struct bytes table,
+                             struct value_key *key)
 {
     if (!begins_with(c->key, table) || c->key.size == table.size) {
         return false;
@@ -454,8 +479,7 @@ static bool seek_element(struct st_tree *t, struct state_cursor *c, struct bytes
                          struct st_lower_bound from)
 {
     if (from.key == NULL) {
-        buffer_clear(&t->path);
-        buffer_add_bytes(&t->path, table);
+        set_path(t, table);
         buffer_add_u8(&t->path, BEFORE_SUBTREE);
     } else {
         set_child_path(t, table, from.key);
@@ -481,7 +505,7 @@ bool st_tree_next(struct st_tree *t, struct st_table_ref *table, struct st_lower
         return false;
     }
     struct state_cursor c;
-    if (!seek_element(t, &c, table->path, from) || !element_key(t, &c, table->path, key)) {
+    if (!seek_element(t, &c, table->path, from) || !read_element_key(t, &c, table->path, key)) {
         *node = (struct st_node){.kind = ST_ABSENT};
         return false;
     }
@@ -495,8 +519,7 @@ static bool next_element(struct st_tree *t, struct state_cursor *c)
     if (!is_marker(c->value)) {
         return state_next(c);
     }
-    buffer_clear(&t->path);
-    buffer_add_bytes(&t->path, c->key);
+    set_path(t, c->key);
     buffer_add_u8(&t->path, BEYOND_SUBTREE);
     return state_seek(c, t->state, current_path(t));
 }
@@ -511,6 +534,7 @@ static enum err bisect_length(struct st_tree *t, struct st_table_ref *table, uin
         if (!meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
         }
+        /* The probe doubles the length, but goes no further than halfway to `absent`. */
         const uint64_t probe = *length + min_u64(max_u64(*length, 1), (absent - *length) / 2);
         const struct value_key key = {.kind = VALUE_KEY_INTEGER, .integer = (int64_t)probe};
         if (st_tree_get(t, table, &key).kind == ST_ABSENT) {
@@ -528,7 +552,7 @@ static enum err count_inline_length(struct st_tree *t, struct bytes table, uint6
     if (!charge_inline_scan(t, table)) {
         return ERR_TIMEOUT;
     }
-    /* In canonical form, a map containing key 1 has holes or non-sequence keys. */
+    /* Integer keys come first and in order. Those below 1 are skipped. */
     struct st_elements e = st_elements_of(table);
     struct value_key key;
     struct bytes value;
@@ -551,7 +575,7 @@ static enum err count_expanded_length(struct st_tree *t, struct bytes table, uin
     struct st_lower_bound first = {.key = &key, .inclusive = true};
     struct state_cursor c;
     bool more = seek_element(t, &c, table, first);
-    while (more && element_key(t, &c, table, &key) && key.kind == VALUE_KEY_INTEGER &&
+    while (more && read_element_key(t, &c, table, &key) && key.kind == VALUE_KEY_INTEGER &&
            key.integer == (int64_t)*length + 1) {
         if (!meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
@@ -585,19 +609,20 @@ enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t 
 struct encoder {
     struct st_tree *t;
     struct state_cursor cursor;
-    bool more;
+    bool more; /* the cursor is on an entry */
     struct buffer *out;
     size_t end_bytes_max;
 };
 
-static enum err check_limits(struct encoder *en, size_t more_bytes)
+/* Charges for appending more_bytes, and checks that they fit. Errors: TIMEOUT, TOO_LARGE. */
+static enum err charge_output(struct encoder *en, size_t more_bytes)
 {
     if (!meter_spend(en->t->meter, COST_PER_STEP + more_bytes / BYTES_PER_UNIT)) {
         return ERR_TIMEOUT;
     }
     size_t size = en->out->size;
-    return size > en->end_bytes_max || more_bytes > en->end_bytes_max - size ? ERR_TOO_LARGE
-                                                                             : ERR_OK;
+    bool fits = size <= en->end_bytes_max && more_bytes <= en->end_bytes_max - size;
+    return fits ? ERR_OK : ERR_TOO_LARGE;
 }
 
 /* Counts a table's elements and checks whether the keys are 1..n. */
@@ -610,7 +635,7 @@ static enum err count_elements(struct encoder *en, struct bytes table, uint32_t 
     *count = 0;
     *sequence = true;
     bool more = seek_element(t, &c, table, (struct st_lower_bound){.key = NULL});
-    while (more && element_key(t, &c, table, &key)) {
+    while (more && read_element_key(t, &c, table, &key)) {
         if (*count == UINT32_MAX || !meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
         }
@@ -628,7 +653,7 @@ static enum err encode_expanded(struct encoder *en, struct bytes path, bool empt
     bool sequence;
     enum err e = count_elements(en, path, &count, &sequence);
     if (e == ERR_OK) {
-        e = check_limits(en, 5); /* maximum header size */
+        e = charge_output(en, TABLE_HEADER_BYTES_MAX);
     }
     if (e != ERR_OK) {
         return e;
@@ -642,11 +667,11 @@ static enum err encode_expanded(struct encoder *en, struct bytes path, bool empt
     for (uint32_t i = 0; e == ERR_OK && i < count; i++) {
         ASSERT(en->more); /* guaranteed by count_elements() */
         struct value_key key;
-        bool is_element = element_key(en->t, &en->cursor, path, &key);
+        bool is_element = read_element_key(en->t, &en->cursor, path, &key);
         ASSERT(is_element);
-        struct bytes at = en->cursor.key;
+        struct bytes element_path = en->cursor.key;
         struct bytes value = en->cursor.value;
-        e = check_limits(en, at.size - path.size + value.size);
+        e = charge_output(en, element_path.size - path.size + value.size);
         if (e != ERR_OK) {
             return e;
         }
@@ -655,7 +680,7 @@ static enum err encode_expanded(struct encoder *en, struct bytes path, bool empt
         }
         en->more = state_next(&en->cursor);
         if (is_marker(value)) {
-            e = encode_expanded(en, at, value.data[1] == MARKER_EMPTY_ARRAY);
+            e = encode_expanded(en, element_path, value.data[1] == MARKER_EMPTY_ARRAY);
         } else {
             write_raw(en->out, value);
         }
@@ -674,13 +699,13 @@ enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, 
     struct st_node node = st_tree_find(t, path);
     enum err e = ERR_NOT_FOUND;
     if (node.kind == ST_EXPANDED) {
-        struct bytes marker;
+        struct bytes marker; /* The root has none. */
         bool empty_array = path.size > t->root_bytes && state_get(t->state, path, &marker) &&
                            marker.data[1] == MARKER_EMPTY_ARRAY;
         en.more = seek_element(t, &en.cursor, path, (struct st_lower_bound){.key = NULL});
         e = encode_expanded(&en, path, empty_array);
     } else if (node.kind != ST_ABSENT) {
-        e = check_limits(&en, node.value.size);
+        e = charge_output(&en, node.value.size);
         if (e == ERR_OK) {
             write_raw(out, node.value);
         }
@@ -695,8 +720,7 @@ enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, 
 
 size_t st_tree_delete_entries(struct st_tree *t, struct bytes root, size_t count_max)
 {
-    buffer_clear(&t->path);
-    buffer_add_bytes(&t->path, root);
+    set_path(t, root);
     buffer_add_u8(&t->path, BEFORE_SUBTREE);
     buffer_clear(&t->scratch);
     buffer_add_bytes(&t->scratch, root);
@@ -707,7 +731,7 @@ size_t st_tree_delete_entries(struct st_tree *t, struct bytes root, size_t count
 
 static void dump_entry(struct st_tree *t, const struct state_cursor *c, struct buffer *out)
 {
-    size_t ends[VALUE_DEPTH_MAX + 2];
+    size_t ends[PATH_ENDS_MAX];
     size_t count = path_ends(t, c->key, ends);
     write_array(out, 3);
     write_array(out, (uint32_t)count);
@@ -728,8 +752,7 @@ static void dump_entry(struct st_tree *t, const struct state_cursor *c, struct b
 
 void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struct buffer *out)
 {
-    buffer_clear(&t->path);
-    buffer_add_bytes(&t->path, root);
+    set_path(t, root);
     buffer_add_bytes(&t->path, from);
     if (from.size == 0) {
         buffer_add_u8(&t->path, BEFORE_SUBTREE);

@@ -41,21 +41,23 @@ struct st_tree {
     bool splits_bulky;
     size_t root_bytes;         /* length of the root path prefix */
     struct st_indexes indexes; /* per-command cache for large inline tables */
-    struct buffer path;
-    struct buffer rewritten;
-    struct buffer scratch;
+    /* Scratch space, which any call may overwrite. */
+    struct buffer path;      /* state key that is being read or written */
+    struct buffer rewritten; /* copy of an inline table that is being stored */
+    struct buffer scratch;   /* unescaped string key; see st_path_parse() */
 };
 
 /* Clears caches after a command, since the state may then be modified externally. */
 void st_tree_end_command(struct st_tree *t);
 
-/* Frees the buffers. To initialize a tree, zero it and set state and meter. */
+/* Frees the buffers. To initialize a tree, zero it and set state, meter and root_bytes. */
 void st_tree_close(struct st_tree *t);
 
 /* Reference to a table by path. */
 struct st_table_ref {
     struct bytes path;
-    /* t->epoch + 1 when the table was last known to be expanded, or 0. */
+    /* One more than the tree's epoch when the table was last seen to be expanded, so that 0 can
+     * mean "not known to be expanded". */
     uint64_t expanded_epoch;
 };
 
@@ -69,6 +71,20 @@ struct st_node {
     } kind;
     struct bytes value; /* MessagePack of a scalar or inline table; borrowed until the next write */
 };
+
+/* Records in the reference what a lookup has just found at its path. */
+static inline void st_tree_remember_kind(const struct st_tree *t, struct st_table_ref *table,
+                                         enum st_node_kind kind)
+{
+    table->expanded_epoch = kind == ST_EXPANDED ? t->epoch + 1 : 0;
+}
+
+/* Returns true if the table is certainly still expanded, so that it needs no lookup. */
+static inline bool st_tree_is_known_expanded(const struct st_tree *t,
+                                             const struct st_table_ref *table)
+{
+    return table->expanded_epoch == t->epoch + 1;
+}
 
 /* Returns the node at path. */
 struct st_node st_tree_find(struct st_tree *t, struct bytes path);
