@@ -10,9 +10,11 @@
 #include "machine/maintenance.h"
 
 enum {
-    LOADED_UNITS_MAX = 10000000,                /* total for all state machines; about 200 MB */
-    SET_UP_INSTRUCTIONS_MAX = 10000000,         /* runs once per version and may scan all data */
-    TRACKED_SET_UP_INSTRUCTIONS_MAX = 30000000, /* see machine_tracks_tables() */
+    LOADED_UNITS_MAX = 10000000, /* total for all state machines; about 200 MB */
+    /* Budgets of init and migrate, which run once per version and may scan all data. The second
+     * applies if machine_tracks_tables(). */
+    SETUP_INSTRUCTIONS_MAX = 10000000,
+    TRACKED_SETUP_INSTRUCTIONS_MAX = 30000000,
 };
 
 void machine_source_key(struct buffer *out, const char *name)
@@ -60,7 +62,7 @@ static void list_remove(struct machines *m, const struct machine *machine)
     memmove(m->list + at, m->list + at + 1, (m->count - at) * sizeof *m->list);
 }
 
-/* Unloads a state machine and frees its st, if it owns one. */
+/* Like machine_unload(), for a state machine whose st may be attached. */
 static void discard(struct machines *m, struct machine *machine)
 {
     if (machine->st != NULL) {
@@ -94,25 +96,27 @@ static struct st *new_st(struct machines *m, const char *name)
 struct setup {
     struct machines *m;
     struct machine *machine;
-    const struct machine *before; /* previous version, or NULL */
+    const struct machine *installed; /* previous version, or NULL */
 };
 
+/* Calls init(st, meta) for a new state machine, or migrate(st, from, meta) for an upgrade. */
 static enum err run_setup(lua_State *L, void *ctx)
 {
     const struct setup *s = ctx;
-    bool is_new = s->before == NULL;
+    bool is_new = s->installed == NULL;
     if (is_new) {
         st_attach(L, s->machine->st);
     }
     int function = is_new ? s->machine->init_ref : s->machine->migrate_ref;
     /* A version that takes over a failed migration only continues its steps. */
-    if (function == LUA_NOREF || (!is_new && s->before->activity == MACHINE_MIGRATING)) {
+    bool takes_over = !is_new && s->installed->activity == MACHINE_MIGRATING;
+    if (function == LUA_NOREF || takes_over) {
         return ERR_OK;
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, function);
     machine_push_st(L, s->machine);
     if (!is_new) {
-        lua_pushinteger(L, (lua_Integer)s->before->info.version);
+        lua_pushinteger(L, (lua_Integer)s->installed->info.version);
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, s->m->meta_ref);
     machine_call_function(L, is_new ? 2 : 3);
@@ -128,27 +132,31 @@ static enum err store_source(struct machines *m, const char *name, struct bytes 
     return e;
 }
 
-/* Stores the source and runs init, or migrate and the first migrate_step, in one transaction. */
+/* Stores the source and runs init, or migrate and the first migrate_step, in one transaction.
+ * Errors: REJECTED, whichever code the state machine has raised; IO. */
 static enum err activate(struct machines *m, struct setup *s, struct bytes source,
                          struct errmsg *errmsg)
 {
     struct machine_call call = {.body = run_setup,
                                 .ctx = s,
                                 .instructions_max = machine_tracks_tables(s->machine)
-                                                        ? TRACKED_SET_UP_INSTRUCTIONS_MAX
-                                                        : SET_UP_INSTRUCTIONS_MAX,
+                                                        ? TRACKED_SETUP_INSTRUCTIONS_MAX
+                                                        : SETUP_INSTRUCTIONS_MAX,
                                 .errmsg = errmsg};
     machine_begin_changes(m, s->machine);
     enum err e = store_source(m, s->machine->info.name, source);
     if (e == ERR_OK) {
         e = machine_run(m, s->machine, &call);
     }
-    if (e == ERR_OK && s->before != NULL && s->machine->migrate_step_ref != LUA_NOREF) {
-        e = maintenance_migrate(m, s->machine, s->before->info.version, NULL, errmsg);
+    if (e == ERR_OK && s->installed != NULL && s->machine->migrate_step_ref != LUA_NOREF) {
+        e = maintenance_migrate(m, s->machine, s->installed->info.version, NULL, errmsg);
     }
     machine_end_changes(m, s->machine, e);
     maintenance_load(m, s->machine);
-    return e == ERR_OK || e == ERR_IO ? e : ERR_REJECTED;
+    if (e != ERR_OK && e != ERR_IO) {
+        return ERR_REJECTED;
+    }
+    return e;
 }
 
 static bool has_stored_source(const struct machines *m, const char *name, struct bytes source)
@@ -184,25 +192,25 @@ enum err machines_check_proposal(const struct machines *m, struct bytes source,
     return machines_check(source, &unused, errmsg);
 }
 
-/* Installs machine. If `before` is not NULL, it is the version to replace. Takes ownership of
+/* Installs machine. If `installed` is not NULL, it is the version to replace. Takes ownership of
  * machine even on failure. */
-static enum err replace_take(struct machines *m, struct machine *machine, struct machine *before,
+static enum err replace_take(struct machines *m, struct machine *machine, struct machine *installed,
                              struct bytes source, struct errmsg *errmsg)
 {
-    machine->st = before != NULL ? before->st : new_st(m, machine->info.name);
-    struct setup setup = {.m = m, .machine = machine, .before = before};
+    machine->st = installed != NULL ? installed->st : new_st(m, machine->info.name);
+    struct setup setup = {.m = m, .machine = machine, .installed = installed};
     enum err e = activate(m, &setup, source, errmsg);
     if (e != ERR_OK) {
-        if (before != NULL) {
+        if (installed != NULL) {
             machine->st = NULL; /* The installed version still owns it. */
         }
         discard(m, machine);
         return e;
     }
-    if (before != NULL) {
-        list_remove(m, before);
-        before->st = NULL;
-        discard(m, before);
+    if (installed != NULL) {
+        list_remove(m, installed);
+        installed->st = NULL; /* The new version owns it now. */
+        discard(m, installed);
     }
     list_add(m, machine);
     return ERR_OK;
@@ -221,22 +229,24 @@ static uint64_t loaded_units(const struct machines *m, const struct machine *exc
     return units;
 }
 
-/* Errors: BUSY, INVALID. */
+/* Checks the rules for maintenance. installed may be NULL. Errors: BUSY, INVALID. */
 static enum err check_installable(struct machines *m, const struct machine *machine,
-                                  const struct machine *before, struct errmsg *errmsg)
+                                  const struct machine *installed, struct errmsg *errmsg)
 {
-    /* Bundled state machines cannot use these fields. The message is part of the entry's effect. */
-    if ((machine->migrate_step_ref != LUA_NOREF || machine->compatible_from != 0) &&
-        !machine_tracks_tables(machine)) {
+    /* Bundled state machines cannot use these fields. The message gives an obsolete reason, but it
+     * is part of the entry's replicated outcome and so cannot be changed. */
+    bool uses_upgrade_fields =
+        machine->migrate_step_ref != LUA_NOREF || machine->compatible_from != 0;
+    if (uses_upgrade_fields && machine->is_bundled) {
         return err_format(errmsg, ERR_INVALID,
                           "migrate_step and compatible_from are available only after all members "
                           "have been upgraded to release 0.3");
     }
-    if (before != NULL && before->activity == MACHINE_REMOVING) {
-        return maintenance_reject(before, errmsg);
+    if (installed != NULL && installed->activity == MACHINE_REMOVING) {
+        return maintenance_reject(installed, errmsg);
     }
-    bool is_upgrade = before != NULL && machine->info.version > before->info.version;
-    return is_upgrade ? maintenance_check_upgrade(m, before, machine, errmsg) : ERR_OK;
+    bool is_upgrade = installed != NULL && machine->info.version > installed->info.version;
+    return is_upgrade ? maintenance_check_upgrade(m, installed, machine, errmsg) : ERR_OK;
 }
 
 enum err machines_install(struct machines *m, const struct machine_position *at,
@@ -261,32 +271,32 @@ enum err machines_install(struct machines *m, const struct machine_position *at,
     if (info != NULL) {
         *info = machine->info;
     }
-    struct machine *before = machine_find(m, bytes_of_string(machine->info.name));
-    e = check_installable(m, machine, before, errmsg);
+    struct machine *installed = machine_find(m, bytes_of_string(machine->info.name));
+    e = check_installable(m, machine, installed, errmsg);
     if (e != ERR_OK) {
         discard(m, machine);
         return e;
     }
-    if (before != NULL && machine->info.version < before->info.version) {
+    if (installed != NULL && machine->info.version < installed->info.version) {
         if (info != NULL) {
-            *info = before->info; /* the installed version is kept */
+            *info = installed->info; /* the installed version is kept */
         }
         discard(m, machine);
         return ERR_OK;
     }
-    if (before != NULL && machine->info.version == before->info.version) {
+    if (installed != NULL && machine->info.version == installed->info.version) {
         discard(m, machine);
         return err_format(errmsg, ERR_CONFLICT,
                           "version %llu of state machine %s is already installed with different "
                           "source; increment the version",
-                          (unsigned long long)before->info.version, before->info.name);
+                          (unsigned long long)installed->info.version, installed->info.name);
     }
-    if (loaded_units(m, before) + machine->load_units > LOADED_UNITS_MAX) {
+    if (loaded_units(m, installed) + machine->load_units > LOADED_UNITS_MAX) {
         discard(m, machine);
         return err_format(errmsg, ERR_INVALID,
                           "loaded state machines hold too much data outside st");
     }
-    return replace_take(m, machine, before, source, errmsg);
+    return replace_take(m, machine, installed, source, errmsg);
 }
 
 /* ---- reloading ----------------------------------------------------------------------------- */
@@ -321,7 +331,7 @@ static enum err reload_one(struct machines *m, struct bytes name, struct bytes s
         struct machine_call call = {.body = attach, .ctx = machine->st, .errmsg = &reason};
         e = machine_call(m, &call);
         maintenance_load(m, machine);
-        list_add(m, machine);
+        list_add(m, machine); /* also on failure, so that it is freed with the list */
     }
     if (e == ERR_OK) {
         return ERR_OK;

@@ -19,7 +19,7 @@ enum machine_activity { MACHINE_READY, MACHINE_MIGRATING, MACHINE_REMOVING };
 /* An installed state machine. The *_ref fields are Lua registry references. */
 struct machine {
     struct machine_info info;
-    struct st *st;
+    struct st *st; /* owned; passes to the next version on an upgrade */
     int apply_ref; /* tables: name -> function; LUA_NOREF: none */
     int query_ref;
     int init_ref; /* functions, or LUA_NOREF */
@@ -29,7 +29,7 @@ struct machine {
     uint64_t compatible_from; /* oldest version whose callers are supported, or 0 */
     enum machine_activity activity;
     bool is_bundled;       /* has the name of a state machine that moonkeeper provides */
-    bool is_builtin_kv;    /* machine/kv.h */
+    bool is_builtin_kv;    /* see machine_kv_is_builtin() */
     bool precise_metering; /* needs per-instruction metering; see cost.h */
     uint64_t load_units;   /* cost of loading the source */
     uint64_t dumped_index; /* index of the first dump since the data last changed, or 0 */
@@ -54,11 +54,11 @@ struct machines {
     struct machine_alloc_request failed_alloc; /* last failed allocation; new_size is 0 if none */
     struct machine_kv kv;
     struct subscriptions subscriptions;
-    size_t collect_at_bytes;
-    uint64_t instructions_max;
-    uint64_t spent;         /* cost of the last call */
-    uint64_t refused_bytes; /* see machines_refused_bytes() */
-    int environment_ref;
+    size_t collect_at_bytes;   /* threshold of machine_collect() */
+    uint64_t instructions_max; /* the command limit */
+    uint64_t spent;            /* cost of the last call */
+    uint64_t refused_bytes;    /* see machines_refused_bytes() */
+    int environment_ref;       /* registry references to the sandbox's globals and to `meta` */
     int meta_ref;
     struct machine **list; /* sorted by name */
     size_t count;
@@ -96,11 +96,12 @@ void machine_call_function(lua_State *L, int arguments);
  * the budget of the call by one command limit. */
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call);
 
-/* Opens a transaction and makes st writable. */
+/* Opens a transaction, makes st writable and selects the normal quota. */
 void machine_begin_changes(struct machines *m, const struct machine *machine);
 /* Commits that transaction if outcome is ERR_OK, and rolls it back otherwise. */
 void machine_end_changes(struct machines *m, struct machine *machine, enum err outcome);
-/* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
+/* Checks the net effect of the command that has just run, and records a refusal for
+ * machines_refused_bytes(). quota may be NULL. Errors: QUOTA_EXCEEDED. */
 enum err machine_check_quota(struct machines *m, const struct machine_quota *quota,
                              uint64_t before_bytes, struct errmsg *errmsg);
 
@@ -117,7 +118,8 @@ struct machines *machine_host_new(const struct machines_options *options, struct
  * Errors: INVALID, TOO_LARGE, IO. */
 enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
                       struct errmsg *errmsg);
-/* Frees a state machine that is not in the list. Accepts NULL. */
+/* Frees a state machine that is not in the list, and its st, which must not be attached. Accepts
+ * NULL. */
 void machine_unload(struct machines *m, struct machine *machine);
 
 /* Deletes the source of an installed state machine from the state, and frees it. */

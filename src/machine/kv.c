@@ -17,14 +17,15 @@
 
 enum {
     KEY_BYTES_MAX = 1024,
-    CREATED_BYTES = 16, /* length of a generated key suffix */
-    RECORD_FIELDS = 5,
+    SUFFIX_BYTES = 16, /* the hexadecimal log index that "create" appends to a prefix */
+    RECORD_FIELDS = 5, /* [version, created, changes, lease or false, value] */
     OPERATIONS_MAX = 128,
     /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
     TABLE_BYTES_MAX = 4096,
     TABLE_DEPTH_MAX = 8,
     RESULTS_BYTES_MAX = 1 << 20, /* per transaction */
+    /* These must equal the constants of the same names in kv.sm.lua. */
     LIST_DEFAULT = 100,
     LIST_MAX = 1000,
     LIST_BYTES_MAX = 1 << 20,
@@ -70,6 +71,7 @@ struct arguments {
     uint64_t if_version;
 };
 
+/* Returns the enum field with this name, or 0. */
 static unsigned lookup_field(struct bytes name)
 {
     static const struct {
@@ -102,7 +104,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->key = read_str_or_bin(r, KEY_BYTES_MAX);
             break;
         case FIELD_PREFIX:
-            a->prefix = read_str_or_bin(r, KEY_BYTES_MAX - CREATED_BYTES);
+            a->prefix = read_str_or_bin(r, KEY_BYTES_MAX - SUFFIX_BYTES);
             break;
         case FIELD_RESERVE:
             read_bool(r);
@@ -111,6 +113,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->op = read_str_or_bin(r, SIZE_MAX);
             break;
         case FIELD_IF_VERSION:
+            /* No record has version UINT64_MAX, so any other type leaves the command to Lua. */
             a->if_version = reader_peek(r) == WIRE_UINT ? read_u64(r) : UINT64_MAX;
             break;
         case FIELD_VALUE:
@@ -140,6 +143,16 @@ struct kv_context {
     size_t changed_count;
 };
 
+/* An initializer would also zero the large array `changed`, for every request. */
+static void init_context(struct machine_kv *kv, const struct machine_kv_call *call,
+                         struct buffer *result, struct kv_context *out)
+{
+    out->call = call;
+    out->kv = kv;
+    out->result = result;
+    out->changed_count = 0;
+}
+
 void machine_kv_prefix(struct buffer *out)
 {
     static const struct value_key keys = {.kind = VALUE_KEY_STRING,
@@ -161,15 +174,15 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
     return key.string;
 }
 
-/* Returns the state key of a kv record. */
+/* Returns the state key of a kv record, which is valid until the next call. */
 static struct bytes record_path(struct kv_context *ctx, struct bytes key)
 {
     struct buffer *path = &ctx->kv->path;
-    if (ctx->kv->table_bytes == 0) {
+    if (ctx->kv->prefix_bytes == 0) {
         machine_kv_prefix(path);
-        ctx->kv->table_bytes = path->size;
+        ctx->kv->prefix_bytes = path->size;
     }
-    path->size = ctx->kv->table_bytes;
+    path->size = ctx->kv->prefix_bytes;
     machine_kv_add_key(key, path);
     return buffer_bytes(path);
 }
@@ -202,6 +215,7 @@ static bool find_record(const struct kv_context *ctx, struct bytes path, struct 
            machine_kv_read_record(stored, out);
 }
 
+/* Returns true if the value is so small that the fast path may process it without metering. */
 static bool is_cheap(struct bytes value)
 {
     struct reader r = reader_of(value);
@@ -210,7 +224,7 @@ static bool is_cheap(struct bytes value)
     return value.size <= (is_text ? TEXT_BYTES_MAX : TABLE_BYTES_MAX);
 }
 
-/* Returns false if the value must be handled by Lua. */
+/* Appends the value in canonical form. Returns false if it must be handled by Lua. */
 static bool write_value(struct bytes value, struct buffer *out)
 {
     struct reader r = reader_of(value);
@@ -219,7 +233,8 @@ static bool write_value(struct bytes value, struct buffer *out)
            value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
 }
 
-/* Returns false if the key has already been modified or a subscription must record the change. */
+/* Notes that the command modifies a key. Returns false if it has already done so, or if a
+ * subscription must record the change. A hash collision only leaves the command to Lua. */
 static bool mark_changed(struct kv_context *ctx, struct bytes key)
 {
     if (subscriptions_match(ctx->call->subscriptions, key)) {
@@ -316,8 +331,8 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     }
     char text[KEY_BYTES_MAX + 1];
     memcpy(text, a->prefix.data, a->prefix.size);
-    snprintf(text + a->prefix.size, CREATED_BYTES + 1, "%016" PRIx64, ctx->call->index);
-    struct bytes key = bytes_of(text, a->prefix.size + CREATED_BYTES);
+    snprintf(text + a->prefix.size, SUFFIX_BYTES + 1, "%016" PRIx64, ctx->call->index);
+    struct bytes key = bytes_of(text, a->prefix.size + SUFFIX_BYTES);
     struct bytes path = record_path(ctx, key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || old.version != 0 || !mark_changed(ctx, key) ||
@@ -332,15 +347,18 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     return true;
 }
 
-static bool delete (struct kv_context *ctx, const struct arguments *a)
+static bool delete_key(struct kv_context *ctx, const struct arguments *a)
 {
     if (!has_only(a, FIELD_KEY, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
     struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
-    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old) ||
-        (old.version != 0 && !mark_changed(ctx, a->key))) {
+    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old)) {
+        return false;
+    }
+    bool exists = old.version != 0;
+    if (exists && !mark_changed(ctx, a->key)) {
         return false;
     }
     bool deleted = state_delete(ctx->call->state, path);
@@ -353,9 +371,12 @@ static bool delete (struct kv_context *ctx, const struct arguments *a)
 static bool get(struct kv_context *ctx, const struct arguments *a)
 {
     struct kv_record found;
-    bool is_query = (a->given & FIELD_OP) == 0;
-    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(ctx, record_path(ctx, a->key), &found) ||
-        (!is_query && !is_cheap(found.value))) {
+    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(ctx, record_path(ctx, a->key), &found)) {
+        return false;
+    }
+    /* A transaction must fail wherever Lua would exhaust its budget, so Lua reads large values. */
+    bool is_in_transaction = (a->given & FIELD_OP) != 0;
+    if (is_in_transaction && !is_cheap(found.value)) {
         return false;
     }
     struct buffer *out = ctx->result;
@@ -385,7 +406,7 @@ static operation_fn lookup_operation(struct bytes name)
     static const struct {
         const char *name;
         operation_fn run;
-    } operations[] = {{"set", set}, {"get", get}, {"delete", delete}, {"create", create}};
+    } operations[] = {{"set", set}, {"get", get}, {"delete", delete_key}, {"create", create}};
     for (size_t i = 0; i < sizeof operations / sizeof *operations; i++) {
         if (bytes_is(name, operations[i].name)) {
             return operations[i].run;
@@ -437,15 +458,13 @@ static bool txn(struct kv_context *ctx, struct reader *r)
     return done;
 }
 
-/* Runs one operation, or a transaction if operation is NULL. */
+/* Runs one operation, or a transaction if operation is NULL. A single operation needs no rollback,
+ * because it makes all of its checks before its only write. */
 static bool run(struct machine_kv *kv, const struct machine_kv_call *call, operation_fn operation,
                 struct buffer *result)
 {
     struct kv_context ctx;
-    ctx.call = call;
-    ctx.kv = kv;
-    ctx.result = result;
-    ctx.changed_count = 0;
+    init_context(kv, call, result, &ctx);
     struct reader r = reader_of(call->args);
     size_t start = result->size;
     bool done;
@@ -525,11 +544,13 @@ static bool read_range(struct reader *r, struct range *range)
             return false;
         }
     }
-    bool has_both =
+    bool has_prefix_and_bounds =
         range->prefix.data != NULL && (range->from.data != NULL || range->to.data != NULL);
-    bool counts_part = range->count_only && (range->limit != 0 || range->keys_only);
-    return count > 0 && reader_end(r) == ERR_OK && range->limit <= LIST_MAX && !has_both &&
-           !counts_part;
+    bool counts_with_list_options = range->count_only && (range->limit != 0 || range->keys_only);
+    if (has_prefix_and_bounds || counts_with_list_options || range->limit > LIST_MAX) {
+        return false;
+    }
+    return count > 0 && reader_end(r) == ERR_OK;
 }
 
 /* Returns the inclusive lower bound of the range. */
@@ -539,23 +560,24 @@ static struct bytes range_start(struct kv_context *ctx, const struct range *rang
     if (range->after.data == NULL || bytes_compare(range->after, from) < 0) {
         return from;
     }
-    buffer_clear(&ctx->kv->from);
-    buffer_add_bytes(&ctx->kv->from, range->after);
-    buffer_add_u8(&ctx->kv->from, 0); /* immediate successor */
-    return buffer_bytes(&ctx->kv->from);
+    buffer_clear(&ctx->kv->list_key);
+    buffer_add_bytes(&ctx->kv->list_key, range->after);
+    buffer_add_u8(&ctx->kv->list_key, 0); /* No key sorts between `after` and this one. */
+    return buffer_bytes(&ctx->kv->list_key);
 }
 
-/* Reads the key at the cursor, valid until the next call. Returns false at the end of the range. */
-static bool key_at(struct kv_context *ctx, const struct range *range, const struct state_cursor *c,
-                   struct bytes *key)
+/* Reads the key at the cursor, valid until the next call. Returns false at the end of the range.
+ * Requires an earlier call of record_path(), which leaves the prefix of all records in kv->path. */
+static bool read_key_in_range(struct kv_context *ctx, const struct range *range,
+                              const struct state_cursor *c, struct bytes *key)
 {
     struct machine_kv *kv = ctx->kv;
-    if (c->key.size <= kv->table_bytes ||
-        memcmp(c->key.data, kv->path.data, kv->table_bytes) != 0) {
+    if (c->key.size <= kv->prefix_bytes ||
+        memcmp(c->key.data, kv->path.data, kv->prefix_bytes) != 0) {
         return false;
     }
     struct value_key found;
-    struct bytes rest = bytes_of(c->key.data + kv->table_bytes, c->key.size - kv->table_bytes);
+    struct bytes rest = bytes_of(c->key.data + kv->prefix_bytes, c->key.size - kv->prefix_bytes);
     st_path_parse(rest, &found, &kv->record);
     *key = found.string;
     bool has_prefix =
@@ -592,49 +614,68 @@ static uint64_t get_limit(const struct range *range)
     return range->limit != 0 ? range->limit : LIST_DEFAULT;
 }
 
+/* The part of a range that fits in one reply. */
+struct page {
+    uint64_t count;
+    bool has_more;
+};
+
+/* Scans one page. Leaves its items in kv->items, and its last key in kv->list_key. Returns false if
+ * a record is malformed. */
+static bool scan_page(struct kv_context *ctx, const struct range *range, struct page *out)
+{
+    struct machine_kv *kv = ctx->kv;
+    const uint64_t limit = get_limit(range);
+    size_t listed_bytes = 0;
+    struct state_cursor c;
+    struct bytes key;
+    *out = (struct page){0};
+    buffer_clear(&kv->items);
+    bool on = state_seek(&c, ctx->call->state, record_path(ctx, range_start(ctx, range)));
+    for (; on && read_key_in_range(ctx, range, &c, &key); on = state_next(&c)) {
+        if (!range->count_only) {
+            listed_bytes += key.size + (range->keys_only ? 0 : c.value.size);
+        }
+        /* The first item is listed regardless of its size, so that the caller makes progress. */
+        if (out->count == limit || (out->count > 0 && listed_bytes > LIST_BYTES_MAX)) {
+            out->has_more = true;
+            break;
+        }
+        if (!range->count_only) {
+            struct kv_record r;
+            if (!machine_kv_read_record(c.value, &r)) {
+                return false;
+            }
+            machine_kv_write_item(key, &r, range->keys_only, &kv->items);
+        }
+        out->count++;
+        buffer_clear(&kv->list_key);
+        buffer_add_bytes(&kv->list_key, key);
+    }
+    return true;
+}
+
 /* Writes {items or count, index, next}. next is the last key returned and is present only if more
  * keys remain. */
 static bool list(struct kv_context *ctx, const struct range *range)
 {
-    struct buffer *items = &ctx->kv->items, *last = &ctx->kv->from;
-    uint64_t max = get_limit(range);
-    uint64_t count = 0;
-    size_t bytes = 0;
-    bool has_more = false;
-    struct state_cursor c;
-    struct bytes key;
-    buffer_clear(items);
-    bool on = state_seek(&c, ctx->call->state, record_path(ctx, range_start(ctx, range)));
-    for (; on && key_at(ctx, range, &c, &key); on = state_next(&c)) {
-        struct kv_record r;
-        bytes += key.size + (range->keys_only || range->count_only ? 0 : c.value.size);
-        has_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !range->count_only);
-        if (has_more) {
-            break;
-        }
-        if (!range->count_only) {
-            if (!machine_kv_read_record(c.value, &r)) {
-                return false;
-            }
-            machine_kv_write_item(key, &r, range->keys_only, items);
-        }
-        count++;
-        buffer_clear(last);
-        buffer_add_bytes(last, key);
+    struct page page;
+    if (!scan_page(ctx, range, &page)) {
+        return false;
     }
-    write_map(ctx->result, 2u + has_more);
+    write_map(ctx->result, page.has_more ? 3 : 2);
     if (range->count_only) {
-        write_u64_field(ctx->result, "count", count);
+        write_u64_field(ctx->result, "count", page.count);
     }
     write_u64_field(ctx->result, "index", ctx->call->index);
     if (!range->count_only) {
         write_text(ctx->result, "items");
-        write_array(ctx->result, (uint32_t)count);
-        write_raw(ctx->result, buffer_bytes(items));
+        write_array(ctx->result, (uint32_t)page.count);
+        write_raw(ctx->result, buffer_bytes(&ctx->kv->items));
     }
-    if (has_more) {
+    if (page.has_more) {
         write_text(ctx->result, "next");
-        machine_kv_write_key(buffer_bytes(last), ctx->result);
+        machine_kv_write_key(buffer_bytes(&ctx->kv->list_key), ctx->result);
     }
     return true;
 }
@@ -646,21 +687,20 @@ bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
         return bytes_is(call->name, "get") && run(kv, call, get, result);
     }
     struct kv_context ctx;
-    ctx.call = call;
-    ctx.kv = kv;
-    ctx.result = result;
+    init_context(kv, call, result, &ctx);
     struct range range;
     struct reader r = reader_of(call->args);
     return read_range(&r, &range) && list(&ctx, &range);
 }
+
+/* ---- other fields of the kv state machine ---------------------------------------------------- */
 
 struct bytes machines_protected_prefixes(struct machines *m)
 {
     struct buffer *path = &m->kv.protected_path;
     if (path->size == 0) {
         machine_data_prefix(path, "kv");
-        st_path_add(path, &(struct value_key){.kind = VALUE_KEY_STRING,
-                                              .string = bytes_of_string("protected")});
+        machine_kv_add_key(bytes_of_string("protected"), path);
     }
     struct bytes prefixes;
     return state_get(m->state, buffer_bytes(path), &prefixes) ? prefixes : (struct bytes){0};
@@ -671,10 +711,10 @@ bool machine_kv_has_bound_lease(struct state *state, const char *hash)
     enum { TERMINATOR_BYTES = 2 }; /* size of the terminator of a string component; see st_path.h */
     struct buffer path = {0};
     machine_data_prefix(&path, "kv");
-    st_path_add(&path,
-                &(struct value_key){.kind = VALUE_KEY_STRING, .string = bytes_of_string("groups")});
-    st_path_add(&path,
-                &(struct value_key){.kind = VALUE_KEY_STRING, .string = bytes_of_string("p")});
+    machine_kv_add_key(bytes_of_string("groups"), &path);
+    /* In st.groups, the key of a bound lease begins with "p" and the hash. Without its terminator,
+     * the last component of the path is a prefix of all such keys. */
+    machine_kv_add_key(bytes_of_string("p"), &path);
     path.size -= TERMINATOR_BYTES;
     buffer_add(&path, hash, strlen(hash));
     struct state_cursor c;
@@ -703,5 +743,5 @@ void machine_kv_close(struct machine_kv *kv)
     buffer_close(&kv->path);
     buffer_close(&kv->record);
     buffer_close(&kv->items);
-    buffer_close(&kv->from);
+    buffer_close(&kv->list_key);
 }

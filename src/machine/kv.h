@@ -24,10 +24,11 @@ enum { MACHINE_KV_OPTIONAL_TTLS_VERSION = 4 };
 
 /* Scratch buffers. Zero-initialize before use. */
 struct machine_kv {
-    struct buffer path; /* begins with a constant prefix whose length is table_bytes */
-    size_t table_bytes;
-    struct buffer record;
-    struct buffer items, from;    /* used by list queries */
+    struct buffer path; /* state key of a record; machine_kv_prefix() stays in place between uses */
+    size_t prefix_bytes;          /* length of that prefix, or 0 before the first use */
+    struct buffer record;         /* a record to store, or an unescaped key in a list query */
+    struct buffer items;          /* encoded items of a list query */
+    struct buffer list_key;       /* lower bound of a list query, and then the last key listed */
     struct buffer protected_path; /* key of st.protected, built on first use */
     struct buffer lease_path, lease_number;
 };
@@ -40,12 +41,14 @@ bool machine_kv_is_builtin(struct bytes source);
 
 /* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
-/* Builds the state key of a record by appending its kv key to the constant prefix. */
+/* Appends a string component to a path. After machine_kv_prefix(), this yields the state key of the
+ * record with that kv key. */
 void machine_kv_add_key(struct bytes key, struct buffer *path);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
 /* Encodes a stored record in reply format: {value, version, created, changes, lease}. */
 void machine_kv_write_record(struct bytes record, struct buffer *out);
+/* Encodes a key as a string, or as binary if it is not valid UTF-8. */
 void machine_kv_write_key(struct bytes key, struct buffer *out);
 
 /* Returns true if a lease is bound to this hexadecimal proof hash. */

@@ -53,7 +53,8 @@ static struct value_key make_key(struct bytes text)
     return (struct value_key){.kind = VALUE_KEY_STRING, .string = text};
 }
 
-/* A user does not own the leases of a removed user with the same name, whose account differs. */
+/* Returns true if the proposer owns the lease. The account must match as well as the name, so that
+ * a user does not own the leases of a removed user with the same name. path is scratch space. */
 static bool is_owner(const struct machine_kv_call *call, struct bytes lease, struct buffer *path)
 {
     struct reader owner = reader_of(view_get(lease, "owner"));
@@ -63,6 +64,8 @@ static bool is_owner(const struct machine_kv_call *call, struct bytes lease, str
            bytes_equal(view_get(account, "id"), view_get(lease, "account"));
 }
 
+/* Returns true if the lease is live and the proposer may renew it. The deadline of a missing lease
+ * reads as 0. */
 static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call, int64_t id)
 {
     const struct bytes lease = find_lease(call->state, id, &kv->lease_path);
@@ -70,6 +73,7 @@ static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call
            (call->user.size == 0 || is_owner(call, lease, &kv->lease_path));
 }
 
+/* Builds the state key of a lease's entry in st.deadlines, like deadline_key() in kv.sm.lua. */
 static struct bytes build_deadline_path(uint64_t deadline_ms, int64_t id, struct buffer *path)
 {
     char text[2 * 16 + 1];
@@ -83,7 +87,8 @@ static void store(struct state *state, struct bytes path, const struct buffer *v
     ASSERT(e == ERR_OK); /* The key and the value are small. */
 }
 
-/* Returns the TTL of the lease. */
+/* Sets the deadline of a lease to one TTL from now, both in its record and in st.deadlines. Returns
+ * the TTL. */
 static uint64_t extend_lease(struct machine_kv *kv, const struct machine_kv_call *call, int64_t id)
 {
     struct buffer *path = &kv->lease_path, *number = &kv->lease_number;

@@ -12,14 +12,14 @@
 #include "machine/internal.h"
 #include "machine/sandbox/freeze.h"
 
-enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64 };
+enum { NAME_BYTES_MAX = 64, WORDS_MAX = 1024, LISTED_NAMES_MAX = 64 };
 enum { GROUP_WORDS = 50 }; /* number of words that one compilation can rule out */
 
 /* An identifier and optional field, e.g. "math", "random". */
 struct word {
-    char name[WORD_MAX];
-    char field[WORD_MAX]; /* "": none */
-    size_t at;            /* source offset of the field, or of the name if there is no field */
+    char name[NAME_BYTES_MAX];
+    char field[NAME_BYTES_MAX]; /* "": none */
+    size_t at;                  /* source offset of the first occurrence; see also find_use() */
 };
 
 struct lint {
@@ -46,15 +46,17 @@ static bool is_field_at(struct bytes source, size_t at)
     return at == 1 || source.data[at - 2] != source.data[at - 1];
 }
 
-/* Reads the identifier at *at and advances past it. Returns false if it is invalid or too long. */
-static bool read_identifier(struct bytes source, size_t *at, char out[WORD_MAX])
+/* Advances past the letters, digits and underscores at *at. Copies them and returns true if they
+ * form an identifier that fits in out. */
+static bool read_identifier(struct bytes source, size_t *at, char out[NAME_BYTES_MAX])
 {
     size_t start = *at;
     while (*at < source.size && is_name_byte(source.data[*at])) {
         (*at)++;
     }
     size_t size = *at - start;
-    if (size == 0 || size >= WORD_MAX || (source.data[start] >= '0' && source.data[start] <= '9')) {
+    if (size == 0 || size >= NAME_BYTES_MAX ||
+        (source.data[start] >= '0' && source.data[start] <= '9')) {
         return false;
     }
     memcpy(out, source.data + start, size);
@@ -103,7 +105,8 @@ static void add_if_undefined(lua_State *L, int environment, struct lint *lint,
     lua_pop(L, 1);
 }
 
-/* Collects all identifiers that the sandbox does not define. */
+/* Collects all identifiers that the sandbox does not define. These are only candidates, since they
+ * include local variables, keywords, and the words of comments and strings. */
 static enum err find_words(lua_State *L, void *ctx)
 {
     struct lint *lint = ctx;
@@ -113,22 +116,16 @@ static enum err find_words(lua_State *L, void *ctx)
     struct bytes source = lint->source;
     for (size_t at = 0; at < source.size; at++) {
         struct word word = {.at = at};
-        if (!is_name_byte(source.data[at]) || !read_identifier(source, &at, word.name)) {
+        if (!read_identifier(source, &at, word.name) || is_field_at(source, word.at)) {
             continue;
         }
-        bool is_field = is_field_at(source, word.at);
-        size_t next = at + 1;
-        if (at < source.size && source.data[at] == '.' && next < source.size &&
-            read_identifier(source, &next, word.field)) {
-            word.at = at + 1;
-        }
-        if (is_field) {
-            continue;
+        size_t field_at = at + 1;
+        if (field_at < source.size && source.data[at] == '.') {
+            read_identifier(source, &field_at, word.field);
         }
         /* Check the name with its field, if any, and then the name alone. */
         add_if_undefined(L, environment, lint, &word);
         word.field[0] = 0;
-        word.at = at - strlen(word.name);
         add_if_undefined(L, environment, lint, &word);
     }
     return ERR_OK;
@@ -144,7 +141,7 @@ static int add_to_buffer(lua_State *L, const void *data, size_t size, void *ctx)
 }
 
 /* Compiles text to stripped bytecode and closes text. Returns an empty buffer on error. */
-static struct buffer compile(lua_State *L, struct buffer *text)
+static struct buffer compile_take(lua_State *L, struct buffer *text)
 {
     struct buffer code = {0};
     if (luaL_loadbufferx(L, (const char *)text->data, text->size, "=lint", "t") == LUA_OK) {
@@ -155,7 +152,7 @@ static struct buffer compile(lua_State *L, struct buffer *text)
     return code;
 }
 
-enum effect { NONE, CODE_CHANGED, COMPILE_ERROR };
+enum effect { NO_EFFECT, CODE_CHANGED, COMPILE_ERROR };
 
 /* Reports how inserting text at this source offset affects the bytecode. */
 static enum effect test_insertion(lua_State *L, const struct lint *lint, size_t at,
@@ -165,12 +162,12 @@ static enum effect test_insertion(lua_State *L, const struct lint *lint, size_t 
     buffer_add(&changed, lint->source.data, at);
     buffer_add_bytes(&changed, bytes_of_string(text));
     buffer_add(&changed, lint->source.data + at, lint->source.size - at);
-    struct buffer code = compile(L, &changed);
+    struct buffer code = compile_take(L, &changed);
     enum effect effect = CODE_CHANGED;
     if (code.size == 0) {
         effect = COMPILE_ERROR;
     } else if (bytes_equal(buffer_bytes(&code), buffer_bytes(&lint->code))) {
-        effect = NONE;
+        effect = NO_EFFECT;
     }
     buffer_close(&code);
     return effect;
@@ -192,28 +189,33 @@ static enum effect test_shadowing(lua_State *L, const struct lint *lint, const s
 /* Returns true if the word occurs as a complete name at this offset. */
 static bool occurs_at(const struct lint *lint, const struct word *word, size_t at)
 {
-    char text[2 * WORD_MAX + 1];
+    char text[2 * NAME_BYTES_MAX + 1];
     int size = snprintf(text, sizeof text, "%s%s%s", word->name, word->field[0] != 0 ? "." : "",
                         word->field);
     const uint8_t *data = lint->source.data;
     size_t end = at + (size_t)size;
-    return end <= lint->source.size && memcmp(data + at, text, (size_t)size) == 0 &&
-           (at == 0 || !is_name_byte(data[at - 1])) && !is_field_at(lint->source, at) &&
-           (end == lint->source.size || !is_name_byte(data[end]));
+    if (end > lint->source.size || memcmp(data + at, text, (size_t)size) != 0) {
+        return false;
+    }
+    bool extends_left = at > 0 && is_name_byte(data[at - 1]);
+    bool extends_right = end < lint->source.size && is_name_byte(data[end]);
+    return !extends_left && !extends_right && !is_field_at(lint->source, at);
 }
 
-/* Finds a place where the word is used as code. At such a place, renaming the word changes the
- * bytecode (ruling out comments), but inserting a space does not (ruling out strings). */
+/* Moves word->at to a place where the word is used as code, or returns false. At such a place,
+ * renaming the word changes the bytecode (ruling out comments), but inserting a space does not
+ * (ruling out strings). */
 static bool find_use(lua_State *L, const struct lint *lint, struct word *word)
 {
     if (test_shadowing(L, lint, word, 1) != CODE_CHANGED) {
         return false;
     }
-    size_t before = word->field[0] != 0 ? strlen(word->name) + 1 : 0;
-    for (size_t at = word->at - before; at < lint->source.size; at++) {
+    /* In "math.random", the part to rename is the one after the dot. */
+    size_t part_offset = word->field[0] != 0 ? strlen(word->name) + 1 : 0;
+    for (size_t at = word->at; at < lint->source.size; at++) {
         if (occurs_at(lint, word, at) &&
-            test_insertion(L, lint, at + before, "no_") == CODE_CHANGED &&
-            test_insertion(L, lint, at + before, " ") == NONE) {
+            test_insertion(L, lint, at + part_offset, "no_") == CODE_CHANGED &&
+            test_insertion(L, lint, at + part_offset, " ") == NO_EFFECT) {
             word->at = at;
             return true;
         }
@@ -221,15 +223,16 @@ static bool find_use(lua_State *L, const struct lint *lint, struct word *word)
     return false;
 }
 
+/* Sets lint->found to the first candidate that the code uses. Argument: the struct lint. */
 static int find_undefined_use(lua_State *L)
 {
     struct lint *lint = lua_touserdata(L, 1);
     struct buffer source = {0};
     buffer_add_bytes(&source, lint->source);
-    lint->code = compile(L, &source);
+    lint->code = compile_take(L, &source);
     for (size_t i = 0; i < lint->count; i += GROUP_WORDS) {
         size_t count = min_u64(lint->count - i, GROUP_WORDS);
-        if (test_shadowing(L, lint, &lint->words[i], count) == NONE) {
+        if (test_shadowing(L, lint, &lint->words[i], count) == NO_EFFECT) {
             continue;
         }
         for (size_t j = i; j < i + count; j++) {
@@ -244,7 +247,18 @@ static int find_undefined_use(lua_State *L)
 
 /* ---- error reporting ------------------------------------------------------------------------- */
 
-/* Lists the available names in sorted order, e.g. "abs, ceil, ...". */
+/* Inserts a name into a sorted array of count names, which has room for it. */
+static void insert_sorted(const char **names, size_t count, const char *name)
+{
+    size_t at = count;
+    for (; at > 0 && strcmp(names[at - 1], name) > 0; at--) {
+        names[at] = names[at - 1];
+    }
+    names[at] = name;
+}
+
+/* Sets lint->known to the alternatives to lint->found in sorted order, e.g. "abs, ceil, ...". Omits
+ * internal names, which begin with an underscore. */
 static enum err list_known(lua_State *L, void *ctx)
 {
     struct lint *lint = ctx;
@@ -254,20 +268,15 @@ static enum err list_known(lua_State *L, void *ctx)
         lua_getfield(L, -1, lint->found->name);
         machine_contents_push(L, -1);
     }
-    const char *names[FIELDS_MAX];
+    const char *names[LISTED_NAMES_MAX];
     size_t count = 0;
     lua_pushnil(L);
-    while (lua_next(L, -2) && count < FIELDS_MAX) {
+    while (lua_next(L, -2) && count < LISTED_NAMES_MAX) {
         lua_pop(L, 1);
-        const char *name = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : "_";
-        if (name[0] == '_') {
-            continue;
+        if (lua_type(L, -1) == LUA_TSTRING && lua_tostring(L, -1)[0] != '_') {
+            insert_sorted(names, count, lua_tostring(L, -1));
+            count++;
         }
-        size_t at = count++;
-        for (; at > 0 && strcmp(names[at - 1], name) > 0; at--) {
-            names[at] = names[at - 1];
-        }
-        names[at] = name;
     }
     for (size_t i = 0; i < count; i++) {
         buffer_add_format(&lint->known, "%s%s", i > 0 ? ", " : "", names[i]);
@@ -279,7 +288,9 @@ static unsigned line_of(struct bytes source, size_t at)
 {
     unsigned line = 1;
     for (size_t i = 0; i < at; i++) {
-        line += source.data[i] == '\n';
+        if (source.data[i] == '\n') {
+            line++;
+        }
     }
     return line;
 }
@@ -287,8 +298,10 @@ static unsigned line_of(struct bytes source, size_t at)
 static enum err run_lint(struct lint *lint, struct errmsg *errmsg)
 {
     struct machine_call call = {.body = find_words, .ctx = lint, .errmsg = errmsg};
-    enum err e = machine_call(lint->machines, &call);
-    lua_State *L = e == ERR_OK ? luaL_newstate() : NULL;
+    if (machine_call(lint->machines, &call) != ERR_OK) {
+        return ERR_IO;
+    }
+    lua_State *L = luaL_newstate(); /* Unlike the sandbox, it has no budget to exhaust. */
     if (L == NULL) {
         return ERR_IO;
     }

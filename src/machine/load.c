@@ -57,7 +57,7 @@ static void compile_translation(lua_State *L, struct load_context *l, const char
     if (luaL_loadbufferx(L, (const char *)text.data, text.size, chunk_name, "t") != LUA_OK) {
         lua_error(L);
     }
-    l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
+    l->m->run.meter = before; /* The caller is charged for loading the result instead. */
     struct errmsg reason;
     buffer_clear(&l->bytecode);
     if (machine_bytecode_normalize(L, -1, &l->bytecode, &reason) != ERR_OK) {
@@ -102,6 +102,7 @@ static void run_source(lua_State *L, struct load_context *l, const char *chunk_n
     lua_call(L, 0, 1);
 }
 
+/* Reads the name and version from the definition on top of the stack, and hashes the source. */
 static enum err read_info(lua_State *L, struct load_context *l)
 {
     struct machine_info *info = &l->machine->info;
@@ -133,11 +134,11 @@ static enum err read_info(lua_State *L, struct load_context *l)
 }
 
 /* Allowed fields of a state machine definition. */
-static const struct part {
+static const struct field {
     const char *name;
     int type;
     bool required;
-} parts[] = {
+} fields[] = {
     {"name", LUA_TSTRING, true},
     {"version", LUA_TNUMBER, true},
     {"init", LUA_TFUNCTION, false},
@@ -148,13 +149,13 @@ static const struct part {
     {"migrate_step", LUA_TFUNCTION, false},
     {"compatible_from", LUA_TNUMBER, false},
 };
-enum { PARTS_COUNT = sizeof parts / sizeof *parts };
+enum { FIELDS_COUNT = sizeof fields / sizeof *fields };
 
-static const struct part *find_field(const char *name)
+static const struct field *find_field(const char *name)
 {
-    for (size_t i = 0; i < PARTS_COUNT; i++) {
-        if (strcmp(parts[i].name, name) == 0) {
-            return &parts[i];
+    for (size_t i = 0; i < FIELDS_COUNT; i++) {
+        if (strcmp(fields[i].name, name) == 0) {
+            return &fields[i];
         }
     }
     return NULL;
@@ -174,14 +175,16 @@ static enum err reject_field(struct load_context *l, const char *name)
                       name);
 }
 
+/* Checks that the definition on top of the stack has only known fields, of the right types. */
 static enum err check_fields(lua_State *L, struct load_context *l)
 {
-    for (size_t i = 0; i < PARTS_COUNT; i++) {
-        int type = lua_getfield(L, -1, parts[i].name);
+    for (size_t i = 0; i < FIELDS_COUNT; i++) {
+        int type = lua_getfield(L, -1, fields[i].name);
         lua_pop(L, 1);
-        if (type != parts[i].type && (type != LUA_TNIL || parts[i].required)) {
-            return err_format(l->errmsg, ERR_INVALID, "%s must be a %s, not a %s", parts[i].name,
-                              lua_typename(L, parts[i].type), lua_typename(L, type));
+        bool is_omitted = type == LUA_TNIL && !fields[i].required;
+        if (type != fields[i].type && !is_omitted) {
+            return err_format(l->errmsg, ERR_INVALID, "%s must be a %s, not a %s", fields[i].name,
+                              lua_typename(L, fields[i].type), lua_typename(L, type));
         }
     }
     const char *unknown = NULL; /* smallest name, since iteration order differs between nodes */
@@ -190,8 +193,8 @@ static enum err check_fields(lua_State *L, struct load_context *l)
         lua_pop(L, 1);
         bool is_text = lua_type(L, -1) == LUA_TSTRING;
         const char *name = is_text ? lua_tostring(L, -1) : luaL_typename(L, -1);
-        if ((!is_text || find_field(name) == NULL) &&
-            (unknown == NULL || strcmp(name, unknown) < 0)) {
+        bool is_known = is_text && find_field(name) != NULL;
+        if (!is_known && (unknown == NULL || strcmp(name, unknown) < 0)) {
             unknown = name;
         }
     }
@@ -212,14 +215,14 @@ static enum err read_compatible_from(lua_State *L, struct load_context *l)
 }
 
 /* Checks that the given field maps names to functions. */
-static enum err check_functions(lua_State *L, struct load_context *l, const char *part)
+static enum err check_functions(lua_State *L, struct load_context *l, const char *field)
 {
-    if (lua_getfield(L, -1, part) == LUA_TTABLE) {
+    if (lua_getfield(L, -1, field) == LUA_TTABLE) {
         lua_pushnil(L);
         while (lua_next(L, -2)) {
             if (lua_type(L, -2) != LUA_TSTRING || !lua_isfunction(L, -1)) {
                 return err_format(l->errmsg, ERR_INVALID, "%s must be a table of named functions",
-                                  part);
+                                  field);
             }
             lua_pop(L, 1);
         }
@@ -229,10 +232,10 @@ static enum err check_functions(lua_State *L, struct load_context *l, const char
 }
 
 /* Returns a registry reference to a field of the definition, using the backing table for frozen
- * tables. */
-static int ref_field(lua_State *L, const char *part)
+ * tables. Returns LUA_NOREF if the field is absent. */
+static int ref_field(lua_State *L, const char *field)
 {
-    int type = lua_getfield(L, -1, part);
+    int type = lua_getfield(L, -1, field);
     if (type == LUA_TTABLE) {
         machine_contents_push(L, -1);
         lua_remove(L, -2);
@@ -247,6 +250,7 @@ static int ref_field(lua_State *L, const char *part)
 /* Validates and freezes the definition on top of the stack. */
 static enum err check_definition(lua_State *L, struct load_context *l)
 {
+    /* read_info() saw the result of the first run, and this is the result of the second. */
     if (!lua_istable(L, -1)) {
         return ERR_INVALID;
     }
@@ -279,7 +283,7 @@ static enum err load(lua_State *L, void *ctx)
     if (e != ERR_OK) {
         return e;
     }
-    char chunk_name[MACHINE_NAME_BYTES_MAX + 2];
+    char chunk_name[sizeof "=" + MACHINE_NAME_BYTES_MAX];
     snprintf(chunk_name, sizeof chunk_name, "=%s", l->machine->info.name);
     lua_settop(L, 0);
     run_source(L, l, chunk_name);
@@ -326,7 +330,8 @@ static enum err create_machine(struct load_context *l)
     machine->source_bytes = l->source.size;
     machine->is_bundled = is_bundled(machine);
     machine->is_builtin_kv = machine_kv_is_builtin(l->source);
-    machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + l->source.size;
+    const uint64_t spent = LOAD_INSTRUCTIONS_MAX - m->run.meter.left;
+    machine->load_units = spent + l->source.size;
     return e;
 }
 
@@ -340,6 +345,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
     }
     struct load_context l = {.m = m, .source = source, .errmsg = errmsg};
     enum err e = ERR_OK;
+    /* Only a simulation has a cache. Cached bytecode has already been translated and checked. */
     if (compile_get_cached(compile_for_cache, source, FIRST_CHUNK_NAME).size == 0) {
         e = machine_source_translate(source, &l.translated, errmsg);
     }

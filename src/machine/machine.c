@@ -20,17 +20,21 @@ enum {
     /* About 1 ms. The leader polls every state machine after each batch of entries. */
     WAKE_INSTRUCTIONS_MAX = 100000,
     UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
-    SHOWN_NAME_BYTES_MAX = 64,               /* longer names are cut in error messages */
-    MACHINE_ERROR_CLUSTER_VERSION = 4,
-    QUOTA_BYTES_CLUSTER_VERSION = 5, /* adds meta.quota_bytes */
+    /* Large arguments receive extra budget to cover decoding and storing them. The allowance of an
+     * untrusted transaction is just enough to store the largest value. */
+    ARGUMENT_BYTES_PER_INSTRUCTION = 2,
+    UNTRUSTED_TXN_BYTES_PER_INSTRUCTION = 3,
+    SHOWN_NAME_BYTES_MAX = 64,         /* longer names are cut in error messages */
+    MACHINE_ERROR_CLUSTER_VERSION = 4, /* distinguishes ERR_MACHINE_ERROR from ERR_REJECTED */
+    QUOTA_BYTES_CLUSTER_VERSION = 5,   /* adds meta.quota_bytes */
 };
 
 /* Execution state of a command or query. */
 struct invocation {
     struct machines *m;
     struct machine *machine;
-    int functions_ref;
-    const char *kind; /* "command" or "query" */
+    int functions_ref; /* the machine's apply_ref or query_ref */
+    const char *kind;  /* "command" or "query" */
     struct bytes name;
     struct reader arguments;
     uint64_t instructions_max; /* 0: the replicated limit plus an allowance for the arguments */
@@ -38,6 +42,7 @@ struct invocation {
     struct errmsg *errmsg;
 };
 
+/* Pushes the table of functions, and above it the requested one. Errors: NOT_FOUND. */
 static enum err push_function(lua_State *L, const struct invocation *in)
 {
     lua_rawgeti(L, LUA_REGISTRYINDEX, in->functions_ref);
@@ -109,18 +114,18 @@ static enum err invoke(lua_State *L, void *ctx)
     return write_result(L, in);
 }
 
-/* Large arguments receive extra budget to cover decoding and storing them. */
-enum { ARGUMENT_BYTES_PER_INSTRUCTION = 2 };
-
-/* Returns true if an invocation that ended with ERR_REJECTED did not mean to reject. */
+/* Returns true if an invocation that ended with ERR_REJECTED must report ERR_MACHINE_ERROR instead;
+ * see machines_apply(). */
 static bool has_failed_by_mistake(const struct invocation *in)
 {
     const struct machine_run *run = &in->m->run;
-    return !in->machine->is_bundled && (!run->is_rejecting || run->meter.exhausted) &&
+    const bool is_deliberate = run->is_rejecting && !run->meter.exhausted;
+    return !in->machine->is_bundled && !is_deliberate &&
            machines_cluster_version(in->m->state) >= MACHINE_ERROR_CLUSTER_VERSION;
 }
 
-static enum err run(struct invocation *in)
+/* Calls the Lua function and appends exactly one value: its result, its error table, or nil. */
+static enum err run_function(struct invocation *in)
 {
     size_t start = in->result->size;
     uint64_t instructions_max = in->instructions_max;
@@ -155,6 +160,7 @@ static enum err read_payload(struct invocation *in, struct bytes payload)
     return ERR_OK;
 }
 
+/* Sets in->machine. Errors: NOT_FOUND. */
 static enum err find_machine(struct invocation *in, struct bytes name)
 {
     in->machine = machine_find(in->m, name);
@@ -175,6 +181,7 @@ static struct machine_kv_call make_kv_call(const struct invocation *in, uint64_t
                                     .args = bytes_of(r->at, reader_left(r))};
 }
 
+/* Applies a kv command in C. Returns false, with no effect, if it must run in Lua. */
 static bool try_fast_path(const struct invocation *in, const struct machine_command *command)
 {
     struct machine_kv_call call = make_kv_call(in, command->at.index);
@@ -218,6 +225,8 @@ enum err machine_check_quota(struct machines *m, const struct machine_quota *quo
                       quota->limit_bytes);
 }
 
+/* Subscriptions apply to any state machine with this name. The fast path also requires that its
+ * source be the built-in one (is_builtin_kv). */
 static bool is_kv(const struct machine *machine)
 {
     return strcmp(machine->info.name, "kv") == 0;
@@ -259,37 +268,51 @@ void machine_end_changes(struct machines *m, struct machine *machine, enum err o
     st_end_command(m->L, machine->st, outcome != ERR_OK);
 }
 
-/* Runs a command in Lua, within a transaction. */
-static enum err run_command(struct invocation *in, const struct machine_command *command)
+/* Sets the fields of `meta` for a command. */
+static void set_command_meta(struct machines *m, const struct machine_command *command,
+                             uint64_t used_bytes)
 {
-    struct machines *m = in->m;
-    if (command->user.size > 0 && in->machine->is_builtin_kv && bytes_is(in->name, "txn")) {
-        /* The allowance for the payload is just enough to store the largest value. */
-        in->instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX + command->payload.size / 3;
-    }
     m->run.at = command->at;
     m->run.fence = command->fence;
     m->run.user = command->user;
     m->run.admin = command->admin;
-    in->functions_ref = in->machine->apply_ref;
-    size_t start = in->result->size;
-    uint64_t before_bytes = state_charged_bytes(m->state);
     if (command->quota != NULL && command->quota->limit_bytes > 0) {
-        m->run.quota_percent = before_bytes * 100 / command->quota->limit_bytes;
+        m->run.quota_percent = used_bytes * 100 / command->quota->limit_bytes;
         if (machines_cluster_version(m->state) >= QUOTA_BYTES_CLUSTER_VERSION) {
             m->run.quota_bytes = command->quota->limit_bytes;
         }
     }
+}
+
+/* Clears the fields that only commands set, so that other kinds of call do not inherit them. */
+static void clear_command_meta(struct machines *m)
+{
+    m->run.admin = (struct bytes){0};
+    m->run.quota_percent = 0;
+    m->run.quota_bytes = 0;
+}
+
+/* Runs a command in Lua, within a transaction. */
+static enum err run_command(struct invocation *in, const struct machine_command *command)
+{
+    struct machines *m = in->m;
+    const bool is_untrusted = command->user.size > 0;
+    if (is_untrusted && in->machine->is_builtin_kv && bytes_is(in->name, "txn")) {
+        in->instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX +
+                               command->payload.size / UNTRUSTED_TXN_BYTES_PER_INSTRUCTION;
+    }
+    in->functions_ref = in->machine->apply_ref;
+    size_t start = in->result->size;
+    uint64_t before_bytes = state_charged_bytes(m->state);
+    set_command_meta(m, command, before_bytes);
     machine_begin_changes(m, in->machine);
-    enum err e = run(in);
+    enum err e = run_function(in);
     if (e == ERR_OK && finish_command(in, command, before_bytes) != ERR_OK) {
         e = ERR_QUOTA_EXCEEDED;
         in->result->size = start;
         write_nil(in->result);
     }
-    m->run.admin = (struct bytes){0};
-    m->run.quota_percent = 0;
-    m->run.quota_bytes = 0;
+    clear_command_meta(m);
     machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {
         in->result->size = start;
@@ -310,6 +333,7 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
         write_nil(result);
         return e;
     }
+    /* A bundled state machine is never in maintenance, so the fast path can come first. */
     if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
@@ -380,6 +404,7 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     if (in.machine->is_builtin_kv && machine_kv_query(&m->kv, &fast_call, result)) {
         return ERR_OK;
     }
+    /* Inspection precedes the check for readiness, because it also works during a migration. */
     if (inspect_handles(query->name)) {
         e = inspect_query(m, in.machine, query, result, errmsg);
         if (e != ERR_OK) {
@@ -403,7 +428,7 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     m->run.fence = 0;
     m->run.user = query->user;
     in.functions_ref = in.machine->query_ref;
-    e = run(&in);
+    e = run_function(&in);
     st_end_command(m->L, in.machine->st, false);
     return e;
 }
@@ -411,7 +436,7 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
 struct wake_context {
     struct machine *machine;
     int meta_ref;
-    bool wanted;
+    bool wanted; /* wake returned a delay, which is in_ms */
     int64_t in_ms;
     struct errmsg *errmsg;
 };

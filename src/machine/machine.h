@@ -50,8 +50,7 @@ uint32_t machines_cluster_version(const struct state *state);
 #define MACHINE_NAME_BYTES_MAX   63
 #define MACHINE_SOURCE_BYTES_MAX (512 * 1024)
 
-/* These limits must be the same on all nodes, because they determine whether a command is
- * rejected. */
+/* The budget must be the same on all nodes, because it determines whether a command is rejected. */
 #define MACHINES_INSTRUCTIONS_MAX_DEFAULT 1000000
 
 struct machines_options {
@@ -166,6 +165,7 @@ void machines_locate_error(const struct machines *m, struct bytes machine, struc
 /* Returns the space that the latest command to be refused by the quota would have needed, or 0. This
  * is not replicated, and must affect only health reports. */
 uint64_t machines_refused_bytes(const struct machines *m);
+/* Makes machines_refused_bytes() return 0 until the next refusal. */
 void machines_forget_refusal(struct machines *m);
 
 /* Returns the instruction cost of the last command. */

@@ -84,6 +84,7 @@ void maintenance_write_fields(const struct machines *m, const struct machine *ma
     write_text_field(out, "state", names[p.activity]);
     write_text(out, "error");
     if (p.error.size > 0) {
+        /* The message may not be valid UTF-8, in which case this writes it as binary. */
         value_key_write(out, &(struct value_key){.kind = VALUE_KEY_STRING, .string = p.error});
     } else {
         write_nil(out);
@@ -118,11 +119,12 @@ enum err maintenance_check_upgrade(struct machines *m, const struct machine *ins
     return ERR_OK;
 }
 
+/* One call of migrate_step(st, from, cursor, meta). The cursors are MessagePack. */
 struct step {
     struct machines *m;
     const struct machine *machine;
     uint64_t from;
-    struct buffer cursor;
+    struct buffer cursor;      /* empty in the first step */
     struct buffer next_cursor; /* empty if the migration is complete */
     struct errmsg *errmsg;
 };
@@ -162,14 +164,15 @@ enum err maintenance_migrate(struct machines *m, const struct machine *machine, 
                      .machine = machine,
                      .from = p.activity == MACHINE_MIGRATING ? p.from : from,
                      .errmsg = errmsg};
-    buffer_add_bytes(&s.cursor, p.cursor);
+    buffer_add_bytes(&s.cursor, p.cursor); /* The step's writes invalidate p. */
     struct state_hash before = state_hash(m->state);
     uint64_t before_bytes = state_charged_bytes(m->state);
     struct machine_call call = {.body = call_step, .ctx = &s, .errmsg = errmsg};
     enum err e = machine_run(m, machine, &call);
     struct bytes next = buffer_bytes(&s.next_cursor);
-    if (e == ERR_OK && next.size > 0 && bytes_equal(next, buffer_bytes(&s.cursor)) &&
-        state_hash_equal(before, state_hash(m->state))) {
+    /* A step that changes nothing would probably be repeated forever. */
+    bool has_same_cursor = next.size > 0 && bytes_equal(next, buffer_bytes(&s.cursor));
+    if (e == ERR_OK && has_same_cursor && state_hash_equal(before, state_hash(m->state))) {
         e = err_format(errmsg, ERR_REJECTED, "migrate_step changed neither its cursor nor st");
     }
     /* This precedes the update of the progress, so that a longer cursor does not count as growth. */
@@ -187,6 +190,7 @@ enum err maintenance_migrate(struct machines *m, const struct machine *machine, 
     return e;
 }
 
+/* Runs the next step. A failed step is rolled back, and its error and retry time are stored. */
 static enum err continue_migration(struct machines *m, struct machine *machine,
                                    const struct machine_command *command, struct errmsg *errmsg)
 {
@@ -195,10 +199,12 @@ static enum err continue_migration(struct machines *m, struct machine *machine,
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
     machine_begin_changes(m, machine);
-    enum err e = maintenance_migrate(m, machine, 0, command->quota, errmsg);
+    const uint64_t unused_from = 0; /* The stored progress has the version. */
+    enum err e = maintenance_migrate(m, machine, unused_from, command->quota, errmsg);
     machine_end_changes(m, machine, e);
     if (e != ERR_OK && e != ERR_IO) {
         struct progress p = read_progress(m, machine);
+        /* An empty error would mean that the step has not failed. */
         p.error = bytes_of_string(errmsg->text[0] != '\0' ? errmsg->text : err_message(e));
         p.retry_ms = command->at.cluster_time_ms + RETRY_MS;
         write_progress(m, machine, &p);
@@ -209,12 +215,13 @@ static enum err continue_migration(struct machines *m, struct machine *machine,
 
 /* ---- removal --------------------------------------------------------------------------------- */
 
+/* Deletes one batch of entries. After the last one, uninstalls and frees the state machine. */
 static void continue_removal(struct machines *m, struct machine *machine)
 {
     size_t deleted = st_delete_entries(machine->st, DELETIONS_PER_STEP);
     m->spent = deleted * COST_PER_DELETION;
     if (deleted < DELETIONS_PER_STEP) {
-        state_delete(m->state, st_prefix(machine->st));
+        state_delete(m->state, st_prefix(machine->st)); /* the progress */
         machine_uninstall(m, machine);
         return;
     }

@@ -19,6 +19,7 @@ void machine_unpack(lua_State *L, int index)
         lua_pop(L, 1);
         return;
     }
+    /* Make it an ordinary empty table. Its encoding stays on the stack for value_unpack(). */
     lua_pushnil(L);
     lua_setmetatable(L, index);
     lua_pushnil(L);
@@ -28,6 +29,7 @@ void machine_unpack(lua_State *L, int index)
     size_t memory_bytes = 0;
     enum err e = value_unpack(L, index, &limits, &memory_bytes);
     machine_charge(L, memory_bytes / MEMORY_BYTES_PER_UNIT);
+    /* With tracked tables, the table may hold data from st, so the command must not continue. */
     if (e != ERR_OK && run->tracks_tables) {
         run->is_inconsistent = true; /* The table has lost some of its elements. */
         luaL_error(L, "a table exceeds the memory limit or has too many colliding numeric keys");

@@ -8,8 +8,8 @@
 
 static const struct probe {
     const char *subject;
-    const char *values; /* Lua expressions, in which z is 0.0 */
-    const char *expected;
+    const char *values;   /* Lua expressions, in which z is 0.0 */
+    const char *expected; /* the values as strings, separated by spaces */
     uint64_t cost;
 } probes[] = {
     {"floating-point arithmetic",
@@ -38,6 +38,8 @@ static const struct probe {
      293},
 };
 
+/* Installs a state machine whose only command evaluates probe i, and runs that command. All probes
+ * have the same name, so each needs a higher version to replace the previous one. */
 static enum err run_probe(struct machines *m, size_t i, struct buffer *result,
                           struct errmsg *errmsg)
 {

@@ -15,7 +15,7 @@
 enum {
     SUBSCRIPTION_FIELDS = 12,
     ROW_FIELDS = 5,
-    FIELD_BYTES_MAX = SUBSCRIPTION_NAME_BYTES_MAX + 32,
+    FIELD_BYTES_MAX = SUBSCRIPTION_NAME_BYTES_MAX + 32, /* fits "backlog/NAME/SEQUENCE" */
     BATCH_BYTES_MAX = 256 << 10, /* the first row of a batch may exceed this limit */
 };
 
@@ -125,9 +125,10 @@ uint32_t subscriptions_find(const struct subscriptions *all, const char *name)
 
 void subscriptions_load(struct subscriptions *all)
 {
+    /* Names are ASCII, so all of them sort between these two. */
     struct buffer first = subscription_path(""), end = subscription_path("\xff");
     struct state_cursor c;
-    struct subscriptions old = *all;
+    struct subscriptions old = *all; /* The activity is not stored, so it is carried over. */
     *all = (struct subscriptions){.state = old.state};
     bool on = state_seek(&c, all->state, buffer_bytes(&first));
     for (; on && bytes_compare(c.key, buffer_bytes(&end)) < 0; on = state_next(&c)) {
@@ -158,11 +159,18 @@ void subscriptions_close(struct subscriptions *all)
 
 /* Decoded row, valid until the next write. */
 struct row {
-    uint64_t sequence, index, previous_index;
+    uint64_t sequence; /* sequence number of the last change */
+    uint64_t index, previous_index;
     int64_t cluster_time_ms;
-    uint32_t count;
-    struct reader pairs;
+    uint32_t count;      /* number of changes */
+    struct reader pairs; /* key and record of each change */
 };
+
+/* Returns the sequence number that precedes the row's first change. */
+static uint64_t sequence_before(const struct row *row)
+{
+    return row->sequence - row->count;
+}
 
 /* Finds the first row that ends after a sequence number. Returns false if there is none. */
 static bool find_row(const struct state *state, const struct subscription *s, uint64_t after,
@@ -257,7 +265,7 @@ struct batch {
 /* Adds a gap that covers the changes from the end of the batch up to a row. */
 static void add_gap(struct batch *b, const struct row *next)
 {
-    uint64_t last = next->sequence - next->count;
+    uint64_t last = sequence_before(next);
     write_map(&b->items, 3);
     write_u64_field(&b->items, "index", next->previous_index);
     write_u64_field(&b->items, "sequence", last);
@@ -271,7 +279,7 @@ static void add_gap(struct batch *b, const struct row *next)
 static void add_row(struct batch *b, struct row *row)
 {
     struct buffer change = {0};
-    b->sequence = row->sequence - row->count;
+    b->sequence = sequence_before(row);
     for (uint32_t i = 0; i < row->count; i++) {
         struct bytes key = read_bin(&row->pairs, SIZE_MAX);
         struct bytes record = read_bin(&row->pairs, SIZE_MAX);
@@ -282,9 +290,10 @@ static void add_row(struct batch *b, struct row *row)
             write_text(&change, "after");
             machine_kv_write_record(record, &change);
         }
+        b->sequence++;
         write_map(&b->items, 4);
         write_u64_field(&b->items, "index", row->index);
-        write_u64_field(&b->items, "sequence", ++b->sequence);
+        write_u64_field(&b->items, "sequence", b->sequence);
         write_text(&b->items, "key");
         machine_kv_write_key(key, &b->items);
         write_text(&b->items, "change");
@@ -294,6 +303,7 @@ static void add_row(struct batch *b, struct row *row)
     buffer_close(&change);
 }
 
+/* A row cannot be split, so an empty batch accepts a row of any size. */
 static bool has_room(const struct batch *b, const struct row *row, uint32_t limit)
 {
     return b->count == 0 || (b->count + row->count <= limit &&
@@ -307,8 +317,10 @@ void backlog_read(const struct state *state, const struct subscription *s, uint3
     while (b.sequence < s->sequence && b.count < limit) {
         struct row row;
         if (!find_row(state, s, b.sequence, &row)) {
-            add_gap(&b, &(struct row){.sequence = s->sequence, .previous_index = s->index});
-        } else if (row.sequence - row.count > b.sequence) {
+            /* No remaining change has a row, so the gap extends to the end of the backlog. */
+            const struct row end = {.sequence = s->sequence, .previous_index = s->index};
+            add_gap(&b, &end);
+        } else if (sequence_before(&row) > b.sequence) {
             add_gap(&b, &row);
         } else if (has_room(&b, &row, limit)) {
             add_row(&b, &row);

@@ -54,7 +54,10 @@ struct backlog_changes {
     struct buffer pairs; /* key and record of each change, as MessagePack binaries */
 };
 
-/* Appends a row. Returns false, with no effect, if the row needs more than available_bytes. */
+/* The functions that modify a backlog also update *s, which the caller must then save. */
+
+/* Appends a row. Returns false, with no effect, if the row needs more than available_bytes or
+ * BACKLOG_ROW_BYTES_MAX. */
 bool backlog_append(struct state *state, struct subscription *s,
                     const struct backlog_changes *changes, uint64_t available_bytes);
 /* Records the changes as a gap. */

@@ -7,8 +7,9 @@
 #include "state/state.h"
 #include "wire/writer.h"
 
-/* Deletions can exceed max_bytes by a quarter. The subscriber's own writes can exceed it by half,
- * so that deletions cannot use up the space that the subscriber needs to make progress. */
+/* Deletions can exceed max_bytes by a quarter. Writes that request the quota reserve, such as the
+ * subscriber's own, can exceed it by half, so that deletions cannot use up the space that the
+ * subscriber needs to make progress. These are the minimum sizes of the two allowances. */
 enum { DELETE_RESERVE_BYTES_MIN = 16 << 10, WRITE_RESERVE_BYTES_MIN = 1 << 20 };
 
 struct matched_changes {
@@ -47,7 +48,7 @@ static void on_change(void *ctx, struct bytes state_key, struct bytes before, st
     for (uint32_t i = 0; i < c->all->count; i++) {
         struct matched_changes *m = &c->matched[i];
         if (covers(&c->all->at[i], key)) {
-            m->has_set |= after.size > 0;
+            m->has_set |= after.size > 0; /* A deleted key has no record. */
             m->changes.count++;
             write_bin(&m->changes.pairs, key);
             write_bin(&m->changes.pairs, after);
@@ -55,17 +56,22 @@ static void on_change(void *ctx, struct bytes state_key, struct bytes before, st
     }
 }
 
+static uint64_t room_below(uint64_t limit_bytes, uint64_t used_bytes)
+{
+    return used_bytes < limit_bytes ? limit_bytes - used_bytes : 0;
+}
+
 /* Returns the number of bytes that the changes may add to the backlog. */
 static uint64_t backlog_room(const struct subscription *s, const struct matched_changes *m,
                              const struct subscriptions_write *write)
 {
     uint64_t limit = s->max_bytes;
-    if (write->uses_reserve && m->has_set) {
-        limit += max_u64(s->max_bytes / 2, WRITE_RESERVE_BYTES_MIN);
-    } else if (!m->has_set) {
+    if (!m->has_set) {
         limit += max_u64(s->max_bytes / 4, DELETE_RESERVE_BYTES_MIN);
+    } else if (write->uses_reserve) {
+        limit += max_u64(s->max_bytes / 2, WRITE_RESERVE_BYTES_MIN);
     }
-    return max_u64(limit, s->bytes) - s->bytes;
+    return room_below(limit, s->bytes);
 }
 
 /* Returns the number of bytes that the changes may add to the state. A command can always reuse
@@ -79,13 +85,12 @@ static uint64_t quota_room(const struct state *state, const struct matched_chang
         return UINT64_MAX;
     }
     uint64_t limit = quota->limit_bytes;
-    if (write->uses_reserve && m->has_set) {
-        limit = quota->reserve_limit_bytes;
-    } else if (!m->has_set) {
+    if (!m->has_set) {
         limit += (quota->reserve_limit_bytes - limit) / 2;
+    } else if (write->uses_reserve) {
+        limit = quota->reserve_limit_bytes;
     }
-    uint64_t used = state_charged_bytes(state);
-    return max_u64(max_u64(limit, write->before_bytes), used) - used;
+    return room_below(max_u64(limit, write->before_bytes), state_charged_bytes(state));
 }
 
 static enum err reject_write(const struct subscription *s, bool exceeds_quota,
@@ -114,6 +119,7 @@ static enum err record_changes(struct state *state, struct subscription *s,
         subscription_save(state, s);
         return ERR_OK;
     }
+    /* Deletions are never rejected, because lease expiration must not fail. */
     if (!m->has_set || s->drops) {
         backlog_drop(s, &m->changes);
         subscription_save(state, s);
@@ -121,6 +127,7 @@ static enum err record_changes(struct state *state, struct subscription *s,
     }
     const bool exceeds_quota = in_quota < in_backlog;
     if (exceeds_quota) {
+        /* The size of the row is not known here, but it exceeds both the room and its changes. */
         const uint64_t needed_bytes =
             state_charged_bytes(state) + max_u64(in_quota + 1, m->changes.pairs.size);
         *write->refused_bytes = needed_bytes - write->before_bytes;
@@ -150,7 +157,7 @@ enum err subscriptions_capture(struct subscriptions *all, const struct subscript
             m->changes.at = write->command->at;
             e = record_changes(all->state, &s, m, write, &all->at[i].activity, errmsg);
         }
-        buffer_close(&m->changes.pairs);
+        buffer_close(&m->changes.pairs); /* The loop continues after an error, to free these. */
     }
     buffer_close(&c.table);
     buffer_close(&c.scratch);

@@ -29,6 +29,7 @@ enum field {
     LIMIT = 1 << 8,
 };
 
+/* `expected` is part of a command's replicated outcome, so its text must not change. */
 static const struct field_rule {
     enum field field;
     const char *name, *expected;
@@ -106,8 +107,9 @@ static bool read_field(struct reader *r, enum field field, struct call *c)
 static enum err read_argument(struct reader *r, const struct handler *h, struct call *c)
 {
     struct bytes name = read_str_or_bin(r, SIZE_MAX);
+    const unsigned still_allowed = (h->required | h->optional) & ~c->given;
     for (const struct field_rule *f = fields; f < fields + FIELDS_COUNT; f++) {
-        if (bytes_is(name, f->name) && (f->field & (h->required | h->optional) & ~c->given) != 0) {
+        if (bytes_is(name, f->name) && (f->field & still_allowed) != 0) {
             c->given |= f->field;
             if (!read_field(r, f->field, c) || r->err != ERR_OK) {
                 return err_format(c->errmsg, ERR_INVALID, "%s must be %s", f->name, f->expected);
@@ -128,8 +130,9 @@ static enum err read_arguments(const struct handler *h, struct call *c)
             return e;
         }
     }
+    const unsigned missing = h->required & ~c->given;
     for (size_t i = 0; i < FIELDS_COUNT; i++) {
-        if ((fields[i].field & h->required & ~c->given) != 0) {
+        if ((fields[i].field & missing) != 0) {
             return err_format(c->errmsg, ERR_INVALID, "%s is missing", fields[i].name);
         }
     }
@@ -185,7 +188,8 @@ static enum err find_named(const struct call *c, struct subscription *out)
     return ERR_OK;
 }
 
-/* If the caller stops before the backlog is empty, the subscriber sees the deleted rows as a gap. */
+/* Deletes a bounded number of rows, and the subscription itself once it has none. If the caller
+ * stops repeating the command before then, the subscriber sees the deleted rows as a gap. */
 static enum err unsubscribe(struct call *c)
 {
     struct subscription s;
@@ -277,7 +281,8 @@ static enum err acknowledge(struct call *c)
     if (c->sequence > s.sequence) {
         return err_format(c->errmsg, ERR_INVALID, "cannot acknowledge a future change");
     }
-    if (backlog_discard(c->all->state, &s, c->sequence)) {
+    bool has_more_rows = backlog_discard(c->all->state, &s, c->sequence);
+    if (has_more_rows) { /* run_command() rolls back the partial deletion. */
         return err_format(c->errmsg, ERR_TOO_LARGE, "cannot acknowledge more than %d commands",
                           BACKLOG_DISCARD_ROWS_MAX);
     }
@@ -316,6 +321,8 @@ bool subscriptions_can_handle(const struct subscriptions_request *request)
     return find_handler(request) != NULL;
 }
 
+/* Runs a command in a transaction. A rollback does not restore the index in c->all, so a command
+ * must update it only when it can no longer fail. */
 static enum err run_command(const struct handler *h, struct call *c)
 {
     state_begin(c->all->state);
