@@ -29,52 +29,59 @@ static enum err parse_port(const char *text, uint16_t *out)
     return ERR_OK;
 }
 
-/* Splits "host:port". Returns the port text, or NULL if absent. */
-static const char *split_host_port(const char *text, const char **host, size_t *host_size)
+struct address_parts {
+    const char *host; /* without brackets, and not terminated */
+    size_t host_size;
+    const char *port; /* NULL if absent */
+};
+
+/* Splits "host:port" or "[host]:port". Returns false if the brackets are malformed. */
+static bool split_host_port(const char *text, struct address_parts *out)
 {
-    *host = text;
+    *out = (struct address_parts){.host = text, .host_size = strlen(text)};
     if (*text == '[') {
         const char *close = strchr(text, ']');
         if (close == NULL || (close[1] != 0 && close[1] != ':')) {
-            *host_size = 0;
-            return "?"; /* The caller rejects this as an invalid port. */
+            return false;
         }
-        *host = text + 1;
-        *host_size = (size_t)(close - *host);
-        return close[1] == ':' ? close + 2 : NULL;
+        out->host = text + 1;
+        out->host_size = (size_t)(close - out->host);
+        out->port = close[1] == ':' ? close + 2 : NULL;
+        return true;
     }
-    const char *colon = strrchr(text, ':');
-    if (colon == NULL || strchr(text, ':') != colon) { /* no port, or a bare IPv6 address */
-        *host_size = strlen(text);
-        return NULL;
+    /* Text with several colons is a bare IPv6 address, which has no port. */
+    const char *colon = strchr(text, ':');
+    if (colon != NULL && colon == strrchr(text, ':')) {
+        out->host_size = (size_t)(colon - text);
+        out->port = colon + 1;
     }
-    *host_size = (size_t)(colon - text);
-    return colon + 1;
+    return true;
 }
 
 enum err address_parse(const char *text, uint16_t default_port, struct address *out,
                        struct errmsg *errmsg)
 {
     *out = (struct address){.port = default_port};
-    const char *host;
-    size_t host_size;
-    const char *port = split_host_port(text, &host, &host_size);
-    if (port == NULL && default_port == 0) {
-        return err_format(errmsg, ERR_INVALID, "\"%s\" has no port; expected host:port", text);
-    }
-    if (port != NULL && parse_port(port, &out->port) != ERR_OK) {
+    struct address_parts parts;
+    if (!split_host_port(text, &parts) ||
+        (parts.port != NULL && parse_port(parts.port, &out->port) != ERR_OK)) {
         return err_format(errmsg, ERR_INVALID,
                           "invalid address \"%s\"; expected host:port with a port up to 65535",
                           text);
     }
-    if (host_size > ADDRESS_HOST_MAX || memchr(host, ' ', host_size) != NULL || *host == '/') {
+    if (parts.port == NULL && default_port == 0) {
+        return err_format(errmsg, ERR_INVALID, "\"%s\" has no port; expected host:port", text);
+    }
+    /* A leading slash would make the result denote a Unix socket. */
+    if (parts.host_size > ADDRESS_HOST_MAX || memchr(parts.host, ' ', parts.host_size) != NULL ||
+        *parts.host == '/') {
         return err_format(errmsg, ERR_INVALID, "\"%.64s\" is not a valid host name or IP address",
                           text);
     }
-    if (host_size == 0) {
+    if (parts.host_size == 0) {
         snprintf(out->host, sizeof out->host, "127.0.0.1");
     } else {
-        memcpy(out->host, host, host_size);
+        memcpy(out->host, parts.host, parts.host_size);
     }
     return ERR_OK;
 }
@@ -114,7 +121,7 @@ bool socket_address_is_loopback(const struct socket_address *a)
 {
     if (a->storage.ss_family == AF_INET) {
         const struct sockaddr_in *in = (const struct sockaddr_in *)&a->storage;
-        return ntohl(in->sin_addr.s_addr) >> 24 == 127;
+        return ntohl(in->sin_addr.s_addr) >> 24 == 127; /* 127.0.0.0/8 */
     }
     const struct sockaddr_in6 *in6 = (const struct sockaddr_in6 *)&a->storage;
     return IN6_IS_ADDR_LOOPBACK(&in6->sin6_addr);
@@ -227,6 +234,7 @@ static enum err format_bind_error(const struct address *a, int errnum, struct er
     }
 }
 
+/* Copies a to bound, with the port that the kernel has assigned to fd. They may be the same. */
 static void get_bound_address(int fd, const struct address *a, struct address *bound)
 {
     *bound = *a;
