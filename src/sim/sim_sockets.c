@@ -20,15 +20,20 @@ struct segment {
     STAILQ_ENTRY(segment) link;
 };
 
+/* A socket outlives port_close(). It is freed when its last departure has left the process, or by
+ * sim_sockets_free(). */
 struct sim_socket {
     struct sim_sockets *all;
-    uint64_t number;
-    char label[LABEL_MAX];
-    bool is_datagram, is_closed, has_ended;
+    uint64_t number;       /* identifies the connection to the server, also across restarts */
+    char label[LABEL_MAX]; /* address of the server */
+    bool is_datagram;
+    bool is_closed; /* the script has closed the socket */
+    bool has_ended; /* the server has finished sending */
     uint64_t timeout_us;
-    uint64_t call, waiter; /* pending connect() or start_tls(), and wait(); 0 if none */
-    uint64_t action;       /* the last action that has left and has no reply yet, or 0 */
-    char *error;           /* reported after the unread data; may be NULL */
+    uint64_t setup_call; /* pending connect() or start_tls(), or 0 */
+    uint64_t wait_call;  /* pending wait(), or 0 */
+    uint64_t action; /* the last action (script_actions.h) that has left and has no reply, or 0 */
+    char *error;     /* reported after the unread data; may be NULL */
     STAILQ_HEAD(, segment) unread;
     size_t unread_bytes;
     LIST_ENTRY(sim_socket) link;
@@ -39,8 +44,8 @@ struct departure {
     struct sim_socket *socket;
     const char *event; /* see sim_sockets_serve() */
     struct slice data;
-    uint64_t action;
-    bool is_last; /* the socket is freed afterward */
+    uint64_t action; /* 0 unless it is a send or the connect of a stream */
+    bool is_last;    /* the socket is freed afterward */
     STAILQ_ENTRY(departure) link;
 };
 
@@ -50,12 +55,13 @@ struct sim_sockets {
     struct script_host *host;
     struct rng rng;
     struct sockets_port port;
-    uint32_t numbers;
+    uint32_t sockets_created;
     LIST_HEAD(, sim_socket) sockets;
     STAILQ_HEAD(, departure) departures;
 };
 
-static void complete(struct sim_socket *s, uint64_t *call, enum err err, const char *message)
+/* Replies to *call if it is pending, and clears it. */
+static void complete_call(struct sim_socket *s, uint64_t *call, enum err err, const char *message)
 {
     /* The scripts close their sockets while their host is being destroyed. */
     if (*call != 0 && !s->all->process->terminating) {
@@ -129,11 +135,19 @@ static void free_departure(struct departure *d)
     free(d);
 }
 
+/* Returns false if the fault discards the request or delays its arrival. */
+static bool arrives_at_once(struct call_fault fault)
+{
+    return fault.kind != CALL_FAULT_LOSE_REQUEST && fault.kind != CALL_FAULT_REFUSE &&
+           fault.kind != CALL_FAULT_LATE;
+}
+
+/* Passes a departure to the server, which applies its fault, and frees the departure. */
 static void depart(struct departure *d)
 {
     struct sim_socket *s = d->socket;
     struct script_actions *actions = s->all->process->options.actions;
-    /* Not every send gets a reply, so the next step also ends the previous action. */
+    /* Not every send gets a reply, so the next action or the close also ends the previous one. */
     if (d->action != 0 || d->is_last) {
         bool was_lost = script_actions_fault(actions, s->action).kind != CALL_FAULT_NONE;
         finish_action(s, was_lost ? ERR_TIMEOUT : ERR_OK);
@@ -141,8 +155,7 @@ static void depart(struct departure *d)
     }
     const struct call_fault fault = script_actions_fault(actions, d->action);
     notify_server(s, d->event, slice_bytes(d->data), fault);
-    if (fault.kind != CALL_FAULT_LOSE_REQUEST && fault.kind != CALL_FAULT_REFUSE &&
-        fault.kind != CALL_FAULT_LATE) {
+    if (arrives_at_once(fault)) {
         script_actions_on_effect(actions, d->action);
     }
     if (d->is_last) {
@@ -172,6 +185,7 @@ static struct departure *add_departure(struct sim_socket *s, const char *event, 
     struct sim_sockets *all = s->all;
     struct departure *d = NEW(struct departure);
     *d = (struct departure){.socket = s, .event = event, .data = slice_copy(data)};
+    /* One timer sends the whole queue, so only the first departure starts it. */
     if (STAILQ_EMPTY(&all->departures) && !all->process->terminating) {
         world_after(all->process->world, rng_range(&all->rng, DEPARTURE_US_MIN, DEPARTURE_US_MAX),
                     on_departure_due, all->process, all->incarnation);
@@ -194,6 +208,7 @@ static uint64_t begin_action(const struct sim_socket *s, const char *call, struc
 
 /* ---- from the servers to the scripts --------------------------------------------------------- */
 
+/* Returns NULL if the script has closed the socket or its process has exited. */
 static struct sim_socket *find_socket(struct sim_process *p, uint64_t number)
 {
     struct sim_sockets *all = sim_scripts_sockets(p->scripts);
@@ -219,7 +234,7 @@ static void fail_socket(struct sim_socket *s, struct bytes message)
     free(s->error);
     s->error = alloc_string(buffer_text(&text));
     buffer_close(&text);
-    complete(s, &s->call, ERR_UNREACHABLE, s->error);
+    complete_call(s, &s->setup_call, ERR_UNREACHABLE, s->error);
 }
 
 enum err sim_sockets_deliver(struct sim_process *p, uint64_t connection,
@@ -235,7 +250,7 @@ enum err sim_sockets_deliver(struct sim_process *p, uint64_t connection,
     world_mix(p->world, connection, input);
     switch (input) {
     case SIM_SOCKET_ACCEPT:
-        complete(s, &s->call, ERR_OK, NULL);
+        complete_call(s, &s->setup_call, ERR_OK, NULL);
         break;
     case SIM_SOCKET_DATA:
         add_segment(s, data);
@@ -248,7 +263,7 @@ enum err sim_sockets_deliver(struct sim_process *p, uint64_t connection,
         break;
     }
     finish_action(s, input == SIM_SOCKET_FAIL ? ERR_UNREACHABLE : ERR_OK);
-    complete(s, &s->waiter, ERR_OK, NULL);
+    complete_call(s, &s->wait_call, ERR_OK, NULL);
     return ERR_OK;
 }
 
@@ -259,30 +274,36 @@ void sim_sockets_serve(struct sim_process *p, const struct mock_handler *handler
 
 /* ---- port operations ------------------------------------------------------------------------- */
 
+static void format_address(const struct socket_spec *spec, char out[LABEL_MAX])
+{
+    const bool is_path = spec->port == 0;
+    if (is_path) {
+        snprintf(out, LABEL_MAX, "unix:%s", spec->host);
+    } else if (strchr(spec->host, ':') != NULL) {
+        snprintf(out, LABEL_MAX, "[%s]:%u", spec->host, spec->port);
+    } else {
+        snprintf(out, LABEL_MAX, "%s:%u", spec->host, spec->port);
+    }
+}
+
 static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *spec)
 {
     struct sim_sockets *all = ctx;
     struct sim_socket *s = NEW(struct sim_socket);
     *s = (struct sim_socket){.all = all,
-                             .number = all->incarnation << 32 | ++all->numbers,
+                             .number = all->incarnation << 32 | ++all->sockets_created,
                              .is_datagram = spec->is_datagram,
                              .timeout_us = spec->timeout_us,
-                             .call = call};
+                             .setup_call = call};
     STAILQ_INIT(&s->unread);
     LIST_INSERT_HEAD(&all->sockets, s, link);
-    if (spec->port == 0) {
-        snprintf(s->label, sizeof s->label, "unix:%s", spec->host);
-    } else if (strchr(spec->host, ':') != NULL) {
-        snprintf(s->label, sizeof s->label, "[%s]:%u", spec->host, spec->port);
-    } else {
-        snprintf(s->label, sizeof s->label, "%s:%u", spec->host, spec->port);
-    }
+    format_address(spec, s->label);
     if (all->process->socket_handler.submit == NULL) {
         struct errmsg errmsg;
         err_format(&errmsg, ERR_UNREACHABLE,
                    "cannot connect to %s: the scenario has no such server (c:%s_server)", s->label,
                    s->is_datagram ? "udp" : "tcp");
-        complete(s, &s->call, ERR_UNREACHABLE, errmsg.text);
+        complete_call(s, &s->setup_call, ERR_UNREACHABLE, errmsg.text);
         return s;
     }
     struct departure *d = add_departure(s, "connect", bytes_of_string(s->label));
@@ -295,10 +316,10 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
 static void port_start_tls(void *socket, uint64_t call, const struct socket_tls *tls)
 {
     struct sim_socket *s = socket;
-    s->call = call;
+    s->setup_call = call;
     if (s->error != NULL || s->has_ended) {
-        complete(s, &s->call, ERR_UNREACHABLE,
-                 "the connection was closed before the TLS handshake");
+        complete_call(s, &s->setup_call, ERR_UNREACHABLE,
+                      "the connection was closed before the TLS handshake");
     } else {
         add_departure(s, "tls", bytes_of_string(tls->server_name));
     }
@@ -350,7 +371,7 @@ static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size
 static void port_wait(void *socket, uint64_t call, enum socket_direction direction)
 {
     (void)direction;
-    ((struct sim_socket *)socket)->waiter = call;
+    ((struct sim_socket *)socket)->wait_call = call;
 }
 
 static void port_shutdown(void *socket)
@@ -369,8 +390,8 @@ static void port_close(void *socket, bool resets)
 {
     struct sim_socket *s = socket;
     s->is_closed = true;
-    complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
-    complete(s, &s->waiter, ERR_OK, NULL);
+    complete_call(s, &s->setup_call, ERR_UNREACHABLE, "the socket was closed");
+    complete_call(s, &s->wait_call, ERR_OK, NULL);
     add_departure(s, resets ? "reset" : "close", (struct bytes){0})->is_last = true;
 }
 

@@ -9,6 +9,7 @@
 
 enum { RECORDS = 128, MESSAGES_MAX = 8, HOSTS_MAX = 64 };
 
+/* One line of the timeline: a Raft step, or else a note. */
 struct record {
     struct timeline_at at;
     uint32_t quiet_before; /* idle steps omitted before this record */
@@ -28,12 +29,14 @@ struct record {
 };
 
 struct timeline {
-    struct record records[RECORDS]; /* the next slot doubles as scratch space */
-    uint64_t count;
-    uint32_t quiet; /* steps since the last record */
-    bool for_scripts;
-    raft_index commits[HOSTS_MAX];
-    bool is_leader[HOSTS_MAX];
+    /* Ring buffer. Each record is built in the next slot, even one that is only streamed and not
+     * kept, so at most RECORDS - 1 are intact. */
+    struct record records[RECORDS];
+    uint64_t count;                /* records kept since the start */
+    uint32_t quiet;                /* idle steps since the last record */
+    bool for_scripts;              /* see timeline_for_scripts() */
+    raft_index commits[HOSTS_MAX]; /* commit index of each host after its last step */
+    bool is_leader[HOSTS_MAX];     /* maintained only by record_leader_change() */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
     struct buffer line;
@@ -119,7 +122,7 @@ static void emit_live(struct timeline *t, const struct record *r)
     }
 }
 
-static void commit_record(struct timeline *t, struct record *r)
+static void keep_record(struct timeline *t, struct record *r)
 {
     r->quiet_before = t->quiet;
     t->quiet = 0;
@@ -134,7 +137,7 @@ static bool is_heartbeat(const struct raft_message *m)
 
 /* Returns true for heartbeat traffic that changes nothing. An idle cluster produces about 100 such
  * steps per second, which would bury the relevant events. */
-static bool is_quiet(const struct raft_event *event, const struct raft_effects *effects)
+static bool is_idle_traffic(const struct raft_event *event, const struct raft_effects *effects)
 {
     bool is_event_quiet =
         event->type == RAFT_EVENT_TIMEOUT ||
@@ -221,12 +224,13 @@ void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_
         return;
     }
     raft_index commit = raft_commit_index(core);
-    bool changed =
-        at.host >= HOSTS_MAX || t->commits[at.host] != commit || !is_quiet(event, effects);
+    const bool is_quiet =
+        at.host < HOSTS_MAX && t->commits[at.host] == commit && is_idle_traffic(event, effects);
     if (at.host < HOSTS_MAX) {
         t->commits[at.host] = commit;
     }
-    if (!changed) {
+    /* The ring only counts an idle step, but the live stream shows it in full. */
+    if (is_quiet) {
         t->quiet++;
         if (t->live == NULL) {
             return;
@@ -242,8 +246,8 @@ void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_
     r->last = raft_last_index(core);
     r->commit = commit;
     emit_live(t, r);
-    if (changed) {
-        commit_record(t, r);
+    if (!is_quiet) {
+        keep_record(t, r);
     }
 }
 
@@ -257,7 +261,7 @@ void timeline_note(struct timeline *t, struct timeline_at at, const char *format
     vsnprintf(r->note, sizeof r->note, format, arguments);
     va_end(arguments);
     emit_live(t, r);
-    commit_record(t, r);
+    keep_record(t, r);
 }
 
 static void print_quiet(uint32_t steps, struct buffer *out)

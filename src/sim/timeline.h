@@ -36,7 +36,7 @@ void timeline_note(struct timeline *t, struct timeline_at at, const char *format
 void timeline_set_live(struct timeline *t, void (*live)(void *ctx, const char *line), void *ctx);
 
 /* Records only leadership changes instead of all Raft steps. This level of detail is intended for
- * script authors. */
+ * script authors. It has no effect while there is a live callback. */
 void timeline_for_scripts(struct timeline *t);
 
 /* Appends the last lines_max lines, oldest first. Idle heartbeats are collapsed into a count. */

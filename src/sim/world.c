@@ -17,12 +17,11 @@ struct call {
 };
 
 struct world {
-    uint64_t seed;
     struct rng rng;
     uint64_t now_us;
-    uint64_t sequence;
-    uint64_t calls;
-    uint64_t hash;
+    uint64_t sequence; /* number of calls scheduled; orders the calls of one instant */
+    uint64_t calls;    /* number of calls run */
+    uint64_t hash;     /* trace hash */
     bool stopped;
     struct call *heap; /* 4-ary heap, half as deep as a binary heap */
     size_t count;
@@ -33,9 +32,8 @@ enum { HEAP_WIDTH = 4 };
 
 struct world *world_new(uint64_t seed)
 {
-    compile_enable_cache();
+    compile_enable_cache(); /* Every simulated node loads the same Lua modules on each start. */
     struct world *w = NEW(struct world);
-    w->seed = seed;
     rng_seed(&w->rng, seed);
     w->hash = seed;
     return w;
@@ -74,6 +72,7 @@ void world_at(struct world *w, uint64_t time_us, world_fn fn, void *ctx, uint64_
         .ctx = ctx,
         .arg = arg,
     };
+    /* Sift the new call up from the end of the heap. */
     size_t at = w->count++;
     while (at > 0) {
         size_t parent = (at - 1) / HEAP_WIDTH;
@@ -96,6 +95,7 @@ static struct call pop_earliest(struct world *w)
     ASSERT(w->count > 0);
     struct call first = w->heap[0];
     struct call last = w->heap[--w->count];
+    /* Sift the last call down from the root. The children of `at` are [lo, hi). */
     size_t at = 0;
     for (;;) {
         size_t lo = at * HEAP_WIDTH + 1;

@@ -28,6 +28,8 @@ uint64_t world_now_us(const struct world *w);
 /* Returns a seed for a component's private generator, keeping random streams independent. */
 uint64_t world_next_seed(struct world *w);
 
+/* Schedule fn(ctx, arg). A time in the past means now. Callbacks for the same time run in the order
+ * in which they were scheduled. */
 void world_at(struct world *w, uint64_t time_us, world_fn fn, void *ctx, uint64_t arg);
 void world_after(struct world *w, uint64_t delay_us, world_fn fn, void *ctx, uint64_t arg);
 
@@ -43,9 +45,11 @@ bool world_run_until(struct world *w, uint64_t time_us);
 void world_stop(struct world *w);
 bool world_stopped(const struct world *w);
 
+/* Add values to the trace hash. */
 void world_mix(struct world *w, uint64_t a, uint64_t b);
 void world_mix_bytes(struct world *w, struct bytes data);
 uint64_t world_trace_hash(const struct world *w);
+/* Returns the number of callbacks that have run. */
 uint64_t world_calls(const struct world *w);
 
 #endif

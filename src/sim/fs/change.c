@@ -85,7 +85,9 @@ void sim_fs_change_redo(struct fs_change *c)
     }
 }
 
-/* Updates older undo records so that reverting them cannot overwrite bytes that are now durable. */
+/* Changes that a failed sync has dropped stay in the list while later changes of the same file
+ * become durable. Updates those older records so that undoing them cannot revert the size or the
+ * bytes that are now durable. */
 static void protect_durable_range(struct sim_fs *fs, const struct fs_change *durable)
 {
     struct fs_change *c;

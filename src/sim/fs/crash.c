@@ -39,7 +39,20 @@ static const struct fs_change *first_name_change(const struct sim_fs *fs)
     return NULL;
 }
 
-/* Keeps a random prefix of a directory's unsynced changes. */
+/* Returns the directory of a name, or "." for the root. The caller must free it. */
+static char *copy_dir_of(const char *name)
+{
+    size_t length = sim_fs_dir_length(name);
+    if (length == 0) {
+        return alloc_string(".");
+    }
+    char *dir = alloc_string(name);
+    dir[length] = 0;
+    return dir;
+}
+
+/* Keeps a random prefix of a directory's unsynced changes, undoes the others, and frees the records
+ * of all of them. */
 static void crash_names(struct sim_fs *fs, const char *dir)
 {
     uint64_t count = 0;
@@ -63,6 +76,8 @@ static void crash_names(struct sim_fs *fs, const char *dir)
     }
 }
 
+/* Reapplies part of an undone write: either a prefix or a random set of its sectors. A change of
+ * size is atomic, so it is reapplied in full. */
 static void tear_write(struct sim_fs *fs, struct fs_change *c)
 {
     if (c->kind == CHANGE_SIZE) {
@@ -83,6 +98,8 @@ static void tear_write(struct sim_fs *fs, struct fs_change *c)
     }
 }
 
+/* Returns the files to their durable contents, and then decides the fate of each change, oldest
+ * first. The list must contain no directory changes. */
 static void crash_data(struct sim_fs *fs)
 {
     struct fs_change *c;
@@ -91,6 +108,7 @@ static void crash_data(struct sim_fs *fs)
         sim_fs_change_undo(fs, c);
     }
     while ((c = TAILQ_FIRST(&fs->changes)) != NULL) {
+        /* sim_fs_job_interrupt() has already cut a write that sim_fs_tear() asked for. */
         const enum fate fate = c->torn ? FATE_KEPT : (enum fate)rng_range(&fs->rng, 0, FATES);
         if (fate == FATE_KEPT) {
             sim_fs_change_redo(c);
@@ -119,9 +137,7 @@ void sim_fs_crash_host(struct sim_fs *fs)
     sim_fs_job_interrupt(fs);
     const struct fs_change *c;
     while ((c = first_name_change(fs)) != NULL) {
-        size_t length = sim_fs_dir_length(c->from);
-        char *dir = alloc_string(length > 0 ? c->from : ".");
-        dir[length > 0 ? length : 1] = 0;
+        char *dir = copy_dir_of(c->from);
         crash_names(fs, dir);
         free(dir);
     }

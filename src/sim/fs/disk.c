@@ -41,13 +41,15 @@ static void record_match(void *arg, const char *name)
 
 void sim_disk_find(struct sim_fs *fs, const char *file, char out[SIM_DISK_NAME_BYTES])
 {
-    bool log = file == NULL || strcmp(file, "log") == 0;
-    bool snapshot = !log && strcmp(file, "snapshot") == 0;
-    if (!log && !snapshot) {
+    struct search s;
+    if (file == NULL || strcmp(file, "log") == 0) {
+        s = (struct search){.dir = "wal", .suffix = ".log"};
+    } else if (strcmp(file, "snapshot") == 0) {
+        s = (struct search){.dir = "snapshot", .suffix = ".snap"};
+    } else {
         snprintf(out, SIM_DISK_NAME_BYTES, "%s", file);
         return;
     }
-    struct search s = {.dir = log ? "wal" : "snapshot", .suffix = log ? ".log" : ".snap"};
     const struct fs_port *port = sim_fs_port(fs);
     port->v->list(port->ctx, s.dir, record_match, &s);
     memcpy(out, s.found, SIM_DISK_NAME_BYTES);

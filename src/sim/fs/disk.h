@@ -35,15 +35,15 @@ enum sim_disk_kind sim_disk_kind_by_name(const char *name);
 struct sim_disk_fault {
     enum sim_disk_kind kind;
     bool script_disk;    /* target the script disk (sim_files.h); invalid for torn and flip */
-    uint64_t slower_us;  /* 0: SIM_DISK_SLOWER_US */
+    uint64_t slower_us;  /* slow and stall: 0 selects SIM_DISK_SLOWER_US */
     uint64_t free_bytes; /* full */
     const char *file; /* flip: a path, or "log" (default) or "snapshot" for the newest such file */
     uint64_t offset_bytes; /* flip: 0 selects the middle of the written data */
 };
 enum { SIM_DISK_SLOWER_US = 100000, SIM_DISK_NAME_BYTES = 128 };
 
-/* Resolves "log" or "snapshot" to the newest such file, or "" if none exists. Other names are
- * copied unchanged. */
+/* Resolves "log" or "snapshot" to the newest such file, or "" if none exists. NULL means "log".
+ * Other names are copied unchanged. */
 void sim_disk_find(struct sim_fs *fs, const char *file, char out[SIM_DISK_NAME_BYTES]);
 
 /* Injects a fault. SIM_DISK_OK applies to both disks. Errors: NOT_FOUND (no such file or offset to

@@ -105,7 +105,7 @@ bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *
     }
     if (fs->operations >= fs->stop_at) {
         *err = ERR_IO;
-        *partly = fs->operations == fs->stop_at;
+        *partly = fs->operations == fs->stop_at; /* Later operations do not even begin. */
     } else if (kind == SIM_FS_READ && fs->unreadable) {
         *err = ERR_IO;
         fs->fault_stats.failed++;

@@ -29,6 +29,7 @@ struct inode *sim_fs_inode_ref(struct inode *inode)
 
 bool sim_fs_all_zero(const uint8_t *data, size_t size)
 {
+    /* If each byte equals its successor, all of them equal the first. */
     return size == 0 || (data[0] == 0 && memcmp(data, data + 1, size - 1) == 0);
 }
 
@@ -49,7 +50,7 @@ void sim_fs_inode_get(const struct inode *inode, uint64_t offset, uint8_t *out, 
     }
 }
 
-static uint8_t *page_for_writing(struct inode *inode, uint64_t page)
+static uint8_t *ensure_page(struct inode *inode, uint64_t page)
 {
     if (page >= inode->pages_count) {
         size_t count = (size_t)page + 1;
@@ -71,9 +72,10 @@ void sim_fs_inode_put(struct inode *inode, uint64_t offset, const uint8_t *data,
         uint64_t within = offset % PAGE;
         size_t part = (size_t)(size < PAGE - within ? size : PAGE - within);
         uint64_t page = offset / PAGE;
+        /* Writing zeros to a hole changes nothing, so the page stays unallocated. */
         bool hole = page >= inode->pages_count || inode->pages[page] == NULL;
         if (!hole || !sim_fs_all_zero(data, part)) {
-            memcpy(page_for_writing(inode, page) + within, data, part);
+            memcpy(ensure_page(inode, page) + within, data, part);
         }
         data += part;
         offset += part;

@@ -46,17 +46,18 @@ struct fs_file {
 struct fs_change {
     TAILQ_ENTRY(fs_change) link;
     enum { CHANGE_WRITE, CHANGE_SIZE, CHANGE_CREATE, CHANGE_RENAME, CHANGE_REMOVE } kind;
-    uint64_t operation;
+    uint64_t operation;  /* number of the operation that made this change, counted from 1 */
     uint64_t synced_by;  /* operation in the running job that synced this change, or NEVER */
-    struct inode *inode; /* affected inode; NULL for mkdir */
-    /* WRITE, SIZE: data holds the old bytes while the change is applied and the new bytes while it
-     * is undone. NULL if they are identical. */
-    bool lost; /* dropped by a failed sync */
-    bool torn; /* partial write that must survive the crash */
-    uint64_t offset;
+    struct inode *inode; /* affected inode; NULL for mkdir and RENAME */
+    /* WRITE and SIZE: */
+    bool lost;       /* dropped by a failed sync, so later syncs skip it */
+    bool torn;       /* partial write that must survive the crash */
+    uint64_t offset; /* range of the affected bytes */
     uint64_t length;
+    /* The old bytes while the change is applied, and the new bytes while it is undone. NULL if they
+     * are identical. */
     uint8_t *data;
-    uint64_t old_size, new_size;
+    uint64_t old_size, new_size; /* size of the file */
     /* CREATE and REMOVE use from. RENAME also uses to and the inode it replaced. */
     char *from, *to;
     struct inode *displaced;
@@ -70,22 +71,24 @@ struct sim_fs {
     size_t names_count;
     LIST_HEAD(, fs_file) files;
     TAILQ_HEAD(change_list, fs_change) changes; /* oldest first */
-    uint64_t epoch;
-    uint64_t operations;
-    uint64_t syncs; /* successful syncs */
+    uint64_t epoch;      /* number of crashes; files opened in an earlier epoch are invalid */
+    uint64_t operations; /* mutating operations, including failed ones */
+    uint64_t syncs;      /* successful syncs */
     struct sim_fs_fault_stats fault_stats;
     bool in_job;
     uint64_t job_start; /* operation count at job start */
+
+    /* Pending faults; see fs.h. */
     bool faults_suspended;
-    unsigned fail_kinds;
-    uint64_t fail_nth; /* 0: none */
-    bool unreadable;
+    unsigned fail_kinds; /* these three are the arguments of sim_fs_fail() */
+    uint64_t fail_nth;   /* counts down; 0: none */
     enum err fail_err;
-    uint64_t stop_at; /* operation count at which the disk fails */
-    uint64_t capacity;
-    bool lose_names;
-    bool tear; /* the upcoming crash tears the last write */
-    bool flipped;
+    bool unreadable;   /* every read fails */
+    uint64_t stop_at;  /* operation count at which the disk fails, or NEVER */
+    uint64_t capacity; /* in bytes; NEVER: unlimited */
+    bool lose_names;   /* the next host crash drops all unsynced directory changes */
+    bool tear;         /* the upcoming crash tears the last write */
+    bool flipped;      /* see sim_fs_was_flipped() */
 };
 
 /* ---- the port ------------------------------------------------------------------------------- */

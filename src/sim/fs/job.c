@@ -3,7 +3,8 @@
 #include "base/assert.h"
 #include "sim/fs/internal.h"
 
-/* Makes a change durable if it was synced by an operation numbered `upto` or lower. */
+/* Makes the changes durable that were synced by an operation numbered `upto` or lower. Later syncs
+ * count as not having happened. */
 static void commit_synced(struct sim_fs *fs, uint64_t upto)
 {
     struct fs_change *c, *next;
@@ -74,6 +75,17 @@ bool sim_fs_tear(struct sim_fs *fs)
     return fs->tear;
 }
 
+/* Reapplies a random prefix of an undone write. If it must be torn, the prefix is neither empty nor
+ * complete. */
+static void redo_prefix(struct sim_fs *fs, struct fs_change *c, bool must_tear)
+{
+    c->torn = must_tear;
+    c->length =
+        must_tear ? rng_range(&fs->rng, 1, c->length) : rng_range(&fs->rng, 0, c->length + 1);
+    sim_fs_change_redo(c);
+    c->new_size = c->inode->size;
+}
+
 void sim_fs_job_interrupt(struct sim_fs *fs)
 {
     bool tear = fs->tear;
@@ -81,6 +93,8 @@ void sim_fs_job_interrupt(struct sim_fs *fs)
     if (!fs->in_job) {
         return;
     }
+    /* The operations through `upto` have completed, the next one was in progress, and the others
+     * never began. */
     uint64_t upto = tear ? last_write(fs)->operation - 1
                          : rng_range(&fs->rng, fs->job_start, fs->operations + 1);
     struct fs_change *c, *previous;
@@ -91,11 +105,7 @@ void sim_fs_job_interrupt(struct sim_fs *fs)
         }
         sim_fs_change_undo(fs, c);
         if (c->operation == upto + 1 && c->kind == CHANGE_WRITE && c->data != NULL) {
-            c->torn = tear;
-            c->length =
-                tear ? rng_range(&fs->rng, 1, c->length) : rng_range(&fs->rng, 0, c->length + 1);
-            sim_fs_change_redo(c);
-            c->new_size = c->inode->size;
+            redo_prefix(fs, c, tear);
         } else {
             sim_fs_change_free(fs, c);
         }

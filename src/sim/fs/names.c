@@ -6,6 +6,7 @@
 #include "base/assert.h"
 #include "sim/fs/internal.h"
 
+/* Returns the position at which the name is, or would be inserted. */
 static size_t search_name(const struct sim_fs *fs, const char *text, bool *found)
 {
     size_t lo = 0, hi = fs->names_count;

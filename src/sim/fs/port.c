@@ -14,6 +14,7 @@ static enum err begin_dir_operation(struct sim_fs *fs)
     return err;
 }
 
+/* Returns false if the file was opened before the last crash. */
 static bool is_usable(const struct fs_file *file)
 {
     return file->epoch == file->fs->epoch;
@@ -100,6 +101,7 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
                                 .length = size,
                                 .old_size = inode->size,
                                 .new_size = new_size};
+    /* Zeros over a hole change no bytes, so the undo record needs no copy of them. */
     bool differs = !sim_fs_all_zero(data, size) || !sim_fs_inode_is_hole(inode, offset, size);
     if (differs) {
         content.data = alloc_bytes(size);
@@ -112,10 +114,34 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
     }
 }
 
+static enum err write_with_faults(struct fs_file *file, uint64_t offset, struct bytes data)
+{
+    struct sim_fs *fs = file->fs;
+    if (!is_usable(file)) {
+        return ERR_IO;
+    }
+    enum err err;
+    bool partly;
+    if (!sim_fs_begin_operation(fs, SIM_FS_WRITE, &err, &partly)) {
+        const uint64_t written = partly ? rng_range(&fs->rng, 0, data.size + 1) : 0;
+        if (written > 0 && has_capacity(file, offset + written)) {
+            write_bytes(file, offset, data.data, written);
+        }
+        return err;
+    }
+    if (!has_capacity(file, offset + data.size)) {
+        fs->fault_stats.no_space++;
+        return ERR_NO_SPACE;
+    }
+    if (data.size > 0) {
+        write_bytes(file, offset, data.data, data.size);
+    }
+    return ERR_OK;
+}
+
 static enum err fs_write(struct fs_file *file, uint64_t offset, const struct bytes *chunks,
                          size_t chunks_count)
 {
-    struct sim_fs *fs = file->fs;
     ASSERT(file->writable);
     /* Do not copy a single chunk: each new node zero-fills megabytes of log segments that way. */
     struct buffer joined = {0};
@@ -125,24 +151,12 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
         }
     }
     struct bytes all = chunks_count == 1 ? chunks[0] : buffer_bytes(&joined);
-    enum err err = ERR_IO;
-    bool partly = false;
-    uint64_t size = all.size;
-    if (is_usable(file) && sim_fs_begin_operation(fs, SIM_FS_WRITE, &err, &partly) &&
-        !has_capacity(file, offset + size)) {
-        err = ERR_NO_SPACE;
-        fs->fault_stats.no_space++;
-    }
-    if (partly) {
-        size = rng_range(&fs->rng, 0, size + 1);
-    }
-    if (size > 0 && (err == ERR_OK || (partly && has_capacity(file, offset + size)))) {
-        write_bytes(file, offset, all.data, size);
-    }
+    enum err err = write_with_faults(file, offset, all);
     buffer_close(&joined);
     return err;
 }
 
+/* A failed sync marks the file's unsynced changes as lost, and no later sync makes them durable. */
 static enum err fs_sync(struct fs_file *file)
 {
     struct sim_fs *fs = file->fs;
@@ -170,7 +184,7 @@ static enum err fs_sync(struct fs_file *file)
     return err;
 }
 
-static enum err resize(struct fs_file *file, uint64_t size, bool shrink)
+static enum err resize(struct fs_file *file, uint64_t size, bool may_shrink)
 {
     struct inode *inode = file->inode;
     enum err err = ERR_IO;
@@ -179,7 +193,7 @@ static enum err resize(struct fs_file *file, uint64_t size, bool shrink)
     if (!is_usable(file) || !sim_fs_begin_operation(file->fs, SIM_FS_ALLOCATE, &err, &partly)) {
         return err;
     }
-    if (size == inode->size || (size < inode->size && !shrink)) {
+    if (size == inode->size || (size < inode->size && !may_shrink)) {
         return ERR_OK;
     }
     if (!has_capacity(file, size)) {
@@ -195,6 +209,8 @@ static enum err resize(struct fs_file *file, uint64_t size, bool shrink)
         content.length = inode->size - size;
         content.data = alloc_zeroed(1, content.length);
     }
+    /* Bytes past the end of a file must be zero. The exchange zeroes those that are cut off, and
+     * saves them in the undo record. */
     sim_fs_change_exchange(sim_fs_change_add(file->fs, content), 0, content.length);
     inode->size = size;
     return ERR_OK;

@@ -12,7 +12,8 @@
 
 enum { POLL_US = 1000 };
 
-/* Times are on the host's clock. */
+/* A registered command. port/process.h has the rules for ordering and retries. Times are on the
+ * host's clock. */
 struct sim_cleanup {
     struct sim_process *process;
     uint64_t incarnation;
@@ -20,13 +21,18 @@ struct sim_cleanup {
     struct sim_command command;
     struct process_scopes scopes;
     struct process_cleanup spec;
-    enum { ARMED, DUE, RUNNING, FINISHED } state;
-    uint64_t deadline_us;
-    uint64_t step_us; /* time of the next step, or UINT64_MAX */
-    uint32_t failures;
-    uint64_t run;      /* current attempt, in sim_programs */
-    int status;        /* outcome of the current or last attempt */
-    bool lease_failed; /* a command with the same secret has failed */
+    enum {
+        ARMED,    /* waiting for a trigger or the deadline */
+        DUE,      /* waiting for the processes that precede it, or for a retry */
+        RUNNING,  /* an attempt is in progress */
+        FINISHED, /* no attempt follows; the next step reports the outcome */
+    } state;
+    uint64_t deadline_us; /* retries end spec.timeout_us after this time */
+    uint64_t step_us;     /* time of the next step, or UINT64_MAX */
+    uint32_t attempts;    /* number of attempts that have ended */
+    uint64_t run;         /* current attempt, in sim_programs */
+    int status;           /* outcome of the current or last attempt */
+    bool lease_failed; /* this or another command of the lease, which spec.secret names, failed */
     LIST_ENTRY(sim_cleanup) link;
 };
 
@@ -44,6 +50,8 @@ static uint64_t now_us(const struct sim_cleanup *c)
     return sim_clock_now_us(&c->process->clock);
 }
 
+/* Sets the time of the next step; 0 means as soon as possible. The step runs a microsecond later,
+ * after the other events of that instant. Earlier timers still fire, but find nothing due. */
 static void schedule(struct sim_cleanup *c, uint64_t step_us)
 {
     struct sim_process *p = c->process;
@@ -54,6 +62,8 @@ static void schedule(struct sim_cleanup *c, uint64_t step_us)
     }
 }
 
+/* Returns true if `other` belongs to a scope within the innermost scope of c, or to the same scope
+ * with a higher position. */
 static bool must_precede(const struct sim_cleanup *other, const struct sim_cleanup *c)
 {
     if (other->incarnation != c->incarnation) {
@@ -78,7 +88,8 @@ static bool is_blocked(const struct sim_cleanup *c)
     return c->owner.ctx != NULL && c->owner.has_processes(c->owner.ctx, c->scopes.ids[0]);
 }
 
-/* Schedules the end of the current attempt for the time at which the program exits or is killed. */
+/* Schedules the end of the current attempt for the time at which the program exits or is killed. On
+ * entry, step_us is the latest time at which the attempt may end. */
 static void schedule_exit(void *ctx, const struct sim_program *program)
 {
     struct sim_cleanup *c = ctx;
@@ -93,10 +104,13 @@ static void begin_attempt(struct sim_cleanup *c)
     struct sim_process *p = c->process;
     const struct sim_program *program =
         sim_programs_find(p->options.programs, p->options.host, c->command.argv[0]);
-    if (c->failures == 0 && c->spec.group != 0) {
+    const bool is_first = c->attempts == 0;
+    const bool is_leader_only = c->spec.group != 0;
+    if (is_first && is_leader_only) { /* Its retry period begins with the first attempt. */
         c->deadline_us = now_us(c);
     }
-    uint64_t from_us = c->failures == 0 ? now_us(c) : min_u64(now_us(c), c->deadline_us);
+    /* The first attempt gets the full timeout. A retry must also end with the retry period. */
+    uint64_t from_us = is_first ? now_us(c) : min_u64(now_us(c), c->deadline_us);
     c->step_us = from_us + c->spec.timeout_us;
     c->state = RUNNING;
     c->run = sim_process_begin_run(p, &c->command, 0);
@@ -152,8 +166,8 @@ static void end_attempt(struct sim_cleanup *c)
         snprintf(line, sizeof line, "exit status %d\n", c->status);
         c->owner.on_failure(c->owner.ctx, c->status < 0 ? "timed out\n" : line);
     }
-    c->failures++;
-    uint64_t retry_us = now_us(c) + process_cleanup_retry_us(c->failures);
+    c->attempts++;
+    uint64_t retry_us = now_us(c) + process_cleanup_retry_us(c->attempts);
     if (c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us) {
         c->state = DUE;
         schedule(c, retry_us);
@@ -164,7 +178,8 @@ static void end_attempt(struct sim_cleanup *c)
     schedule(c, 0);
 }
 
-/* Reports an orphaned command to the guardian if it is the last one of its lease. */
+/* Frees an orphaned command. The last command of a lease reports to the guardian whether all of
+ * them succeeded, so the others pass their outcome on. */
 static void reap_orphan(struct sim_cleanup *c)
 {
     bool is_last = true;
@@ -265,7 +280,7 @@ void sim_cleanup_orphan(struct sim_cleanup *c)
 {
     c->owner = (struct sim_cleanup_owner){0};
     sim_cleanup_trigger(c);
-    if (c->state == FINISHED) {
+    if (c->state == FINISHED) { /* The node will no longer free it, so reap_orphan() must. */
         schedule(c, 0);
     }
 }

@@ -20,6 +20,8 @@ struct sim_cleanup_owner {
 struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_spec *spec,
                                     const struct sim_cleanup_owner *owner);
 void sim_cleanup_free(struct sim_cleanup *c);
+/* Make the command due at a time on the host's clock, or now. They do nothing once it has been
+ * triggered. */
 void sim_cleanup_set_deadline(struct sim_cleanup *c, uint64_t deadline_us);
 void sim_cleanup_trigger(struct sim_cleanup *c);
 /* Triggers the command of an exited node and passes ownership to the host. */
@@ -32,6 +34,7 @@ enum err sim_cleanups_each_failed(const struct sim_process *p, process_failure_f
                                   void *ctx);
 void sim_cleanups_record_failed(struct sim_process *p, uint64_t incarnation,
                                 const struct process_failed_cleanup *failure);
+/* A NULL label forgets the failures of all incarnations. */
 void sim_cleanups_forget_failed(struct sim_process *p, const char *label);
 /* Reschedules all deadlines after a clock change. */
 void sim_cleanups_clock_changed(struct sim_process *p);

@@ -76,6 +76,7 @@ static void send_exit_proof(struct sim_process *p, uint32_t to, const uint8_t se
     sim_net_send_exit_proof(p->net, p->options.host, to, secret, EXIT_PROOF_RETRY_US);
 }
 
+/* Publishes an exit proof or a cleanup proof in the shared page, and sends it to the peers. */
 static void reveal(struct sim_process *p, const uint8_t secret[16])
 {
     guardian_page_reveal(&p->page, secret);
@@ -112,6 +113,7 @@ void sim_process_guardian_on_shutdown(struct sim_process *p)
 void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation,
                                      const uint8_t secret[16], bool succeeded)
 {
+    /* A guardian cannot vouch for the cleanup of a process that an earlier guardian started. */
     if (succeeded && incarnation > p->unguarded_incarnation) {
         reveal(p, secret);
     }

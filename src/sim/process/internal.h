@@ -4,7 +4,8 @@
  *   guardian.c: restarts, backoff and exit proofs
  *   loop.c: events, backlog, timers, rounds and pauses
  *   ports.c: node ports, network and disk callbacks
- *   sim_scripts.c: script host */
+ *   cleanups.c: cleanup commands
+ *   ../sim_scripts.c: script host */
 #ifndef MK_SIM_PROCESS_INTERNAL_H
 #define MK_SIM_PROCESS_INTERNAL_H
 
@@ -36,15 +37,15 @@ enum loop_event_kind {
 struct loop_event {
     STAILQ_ENTRY(loop_event) link;
     enum loop_event_kind kind;
-    uint32_t peer;
-    uint8_t bits[SIM_HASH_BYTES]; /* incarnation hash, or revealed incarnation */
-    struct slice frame;           /* CALL: the parameters */
-    struct slice method;
-    enum err verdict;
-    struct executor_job *job;
+    uint32_t peer;                /* host index, for the events from the network */
+    uint8_t bits[SIM_HASH_BYTES]; /* FRAME: incarnation hash; EXIT_PROOF: revealed secret */
+    struct slice frame;           /* FRAME, BOOTSTRAP: the message; CALL: the parameters */
+    struct slice method;          /* CALL */
+    enum err verdict;             /* REJECTED */
+    struct executor_job *job;     /* JOB, with the next two; see sim_watch.job_done */
     uint64_t ordinal;
     bool synced;
-    node_reply_fn reply;
+    node_reply_fn reply; /* CALL, with ctx */
     void *ctx;
 };
 
@@ -77,7 +78,7 @@ struct sim_process {
     /* No lease promises were made before this guardian started. */
     bool skip_promise_wait;
 
-    struct node *node;
+    struct node *node;                    /* NULL: no process */
     struct sim_scripts *scripts;          /* NULL: none */
     LIST_HEAD(, sim_http_flight) flights; /* in-flight HTTP requests of all incarnations */
     struct mock_handler socket_handler;   /* see sim_sockets_serve() */
@@ -88,9 +89,10 @@ struct sim_process {
     bool terminating;     /* teardown in progress; ports are disabled */
     bool paused;
     STAILQ_HEAD(, loop_event) backlog;
-    bool round_wanted, round_scheduled;
-    uint64_t wake_us; /* when the next timer call is scheduled; UINT64_MAX: none */
-    bool failed;      /* the node reported a fatal error */
+    bool round_wanted;    /* the node has asked for node_round_end() */
+    bool round_scheduled; /* a timer for that call is pending */
+    uint64_t wake_us;     /* when the next timer call is scheduled; UINT64_MAX: none */
+    bool failed;          /* the node reported a fatal error */
     enum err fatal_err;
     uint8_t key[MEMBER_KEY_BYTES]; /* member key of the current disk */
     bool new_disk;                 /* disk was wiped, so the node must rejoin */

@@ -10,6 +10,7 @@ enum { STOP_TIMEOUT_US = 5000000 };
 
 static void on_wake(void *ctx, uint64_t incarnation);
 
+/* Sets a timer for the node's next deadline, unless an earlier one is pending. */
 static void schedule_wake(struct sim_process *p)
 {
     uint64_t at_us = sim_clock_true_us(&p->clock, node_deadline(p->node));
@@ -28,7 +29,7 @@ static void on_wake(void *ctx, uint64_t incarnation)
     }
     p->wake_us = UINT64_MAX;
     if (p->paused) {
-        return;
+        return; /* sim_process_resume() sets the timer again. */
     }
     if (node_deadline(p->node) <= sim_clock_now_us(&p->clock)) {
         sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_TICK});
@@ -57,6 +58,7 @@ static void on_stopped(void *ctx, uint64_t incarnation)
     }
 }
 
+/* The node makes this call, so it can be freed only in a later event. */
 static void shutdown_done(void *ctx)
 {
     struct sim_process *p = ctx;
@@ -202,6 +204,7 @@ void sim_process_pause(struct sim_process *p)
     }
 }
 
+/* Handles one queued event and reschedules itself, so that a fault can strike between any two. */
 static void on_resumed(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;

@@ -1,4 +1,7 @@
-/* Node ports (entropy, transport, observer) and callbacks from the simulated network and disk. */
+/* Node ports (entropy, transport, observer) and callbacks from the simulated network and disk.
+ *
+ * A callback that ends the process schedules the termination as an event, because its caller is
+ * still using the node or the executor. */
 #include <string.h>
 
 #include "base/assert.h"
@@ -56,22 +59,24 @@ static uint32_t find_host_by_address(const struct sim_process *p, const char *ad
 static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t peers_count)
 {
     struct sim_process *p = ctx;
-    /* `known` is the set of hosts whose peer ID matches their current disk. */
-    uint32_t set = 0, known = 0;
+    /* Bitmasks of hosts. `listed` has those at the peers' addresses, and `known` those among them
+     * whose current disk has the peer's member ID. */
+    uint32_t listed = 0, known = 0;
     for (uint32_t i = 0; i < peers_count; i++) {
         uint32_t to = find_host_by_address(p, peers[i].address);
         if (to != SIM_NET_HOSTS_MAX) {
-            set |= UINT32_C(1) << to;
+            listed |= UINT32_C(1) << to;
             if (peers[i].id == p->options.ids[to]) {
                 known |= UINT32_C(1) << to;
             }
         }
     }
     if (!p->terminating) {
-        /* A new member ID denotes a different peer, so force a reconnect. */
+        /* A new member ID denotes a different peer. Dropping its host from the list for a moment
+         * forces a reconnect. */
         const uint32_t newly_known = known & ~p->known_peers;
-        sim_net_set_peers(p->net, p->options.host, set & ~newly_known);
-        sim_net_set_peers(p->net, p->options.host, set);
+        sim_net_set_peers(p->net, p->options.host, listed & ~newly_known);
+        sim_net_set_peers(p->net, p->options.host, listed);
         p->known_peers = known;
     }
 }

@@ -10,6 +10,12 @@
 #include "sim/sim_http.h"
 #include "sim/sim_programs.h"
 
+/* Tags that distinguish these events in the trace hash. The low byte is for the host. */
+enum { TRACE_TERMINATE = 0x100, TRACE_RUN_BEGIN = 0x500, TRACE_RUN_END = 0x600 };
+
+/* Range of the boot clock when a host is up again after a crash. */
+enum { REBOOT_US_MIN = 1000000, REBOOT_US_MAX = 30000000 };
+
 bool sim_process_is_current(const struct sim_process *p, uint64_t incarnation)
 {
     return p->node != NULL && incarnation == p->incarnations;
@@ -41,7 +47,7 @@ static void start_node(struct sim_process *p, struct node *n)
     sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_ROUND});
 }
 
-/* Returns false if an app fails to load. */
+/* If an app fails to load, stops the guardian, reports the failure and returns false. */
 static bool open_scripts(struct sim_process *p)
 {
     struct errmsg errmsg = {{0}};
@@ -81,6 +87,7 @@ static struct node_options make_node_options(struct sim_process *p)
         if (p->options.keys) {
             memcpy(m->key, &m->id, sizeof m->id);
         }
+        /* With these IDs, a node bootstraps at once. A wiped one must join the cluster instead. */
         if (p->new_disk) {
             m->id = 0;
         }
@@ -104,23 +111,25 @@ void sim_process_start(struct sim_process *p)
     struct node *n = NULL;
     struct errmsg errmsg = {{0}};
     enum err e = node_open(&options, &ports, &n, &errmsg);
-    if (e == ERR_OK && p->scripts != NULL) {
-        node_set_script_host(n, sim_scripts_host(p->scripts));
-    } else if (e != ERR_OK) {
+    if (e != ERR_OK) {
         close_scripts(p, false);
-    }
-    if (inject_crash) {
-        p->recovery_operations = 0;
-        if (e != ERR_OK) {
+        if (inject_crash) { /* The disk has stopped, which stands for a power loss. */
+            p->recovery_operations = 0;
             sim_process_terminate(p, SIM_END_HOST);
+            sim_fs_heal(p->fs);
+        } else {
+            fail_startup(p, e, errmsg.text);
         }
+        return;
+    }
+    if (p->scripts != NULL) {
+        node_set_script_host(n, sim_scripts_host(p->scripts));
+    }
+    if (inject_crash) { /* Recovery has finished before the crash point. */
+        p->recovery_operations = 0;
         sim_fs_heal(p->fs);
     }
-    if (e == ERR_OK) {
-        start_node(p, n);
-    } else if (!inject_crash) {
-        fail_startup(p, e, errmsg.text);
-    }
+    start_node(p, n);
 }
 
 /* ---- programs -------------------------------------------------------------------------------- */
@@ -135,7 +144,7 @@ uint64_t sim_process_begin_run(struct sim_process *p, const struct sim_command *
     snprintf(line, sizeof line, "exec %s %s", run->name, run->arguments);
     line[strcspn(line, "\n")] = 0; /* keep only the first line of a shell script */
     p->watch->script_log(p->watch->ctx, p->options.host, line);
-    world_mix(p->world, UINT64_C(0x500) | p->options.host, index);
+    world_mix(p->world, TRACE_RUN_BEGIN | p->options.host, index);
     if (p->watch->program != NULL) {
         p->watch->program(p->watch->ctx, run);
     }
@@ -145,7 +154,7 @@ uint64_t sim_process_begin_run(struct sim_process *p, const struct sim_command *
 void sim_process_end_run(struct sim_process *p, uint64_t run, int status)
 {
     sim_programs_end(p->options.programs, run, status, world_now_us(p->world));
-    world_mix(p->world, UINT64_C(0x600) | p->options.host, (uint64_t)status);
+    world_mix(p->world, TRACE_RUN_END | p->options.host, (uint64_t)status);
     if (p->watch->program != NULL) {
         p->watch->program(p->watch->ctx, sim_programs_run(p->options.programs, run));
     }
@@ -169,13 +178,20 @@ static void destroy_process(struct sim_process *p, enum sim_end how)
     p->terminating = false;
 }
 
+static void kill_guardian(struct sim_process *p)
+{
+    p->unguarded_incarnation = p->incarnations;
+    sim_process_guardian_stop(p);
+}
+
 void sim_process_terminate(struct sim_process *p, enum sim_end how)
 {
     if (p->node == NULL && !p->guardian && how != SIM_END_HOST) {
         return;
     }
-    world_mix(p->world, UINT64_C(0x100) | p->options.host, how);
+    world_mix(p->world, TRACE_TERMINATE | p->options.host, how);
     bool had_process = p->node != NULL;
+    /* The disks crash first, so that the teardown cannot write to the files that are open. */
     if (how == SIM_END_HOST) {
         sim_fs_crash_host(p->fs);
     } else {
@@ -185,22 +201,31 @@ void sim_process_terminate(struct sim_process *p, enum sim_end how)
     if (had_process) {
         destroy_process(p, how);
     }
-    if (how == SIM_END_CRASH || how == SIM_END_KILLED || how == SIM_END_FAILED) {
+    switch (how) {
+    case SIM_END_CRASH:
+    case SIM_END_KILLED:
+    case SIM_END_FAILED:
         if (had_process) {
             sim_process_guardian_reap(p, how == SIM_END_CRASH);
         }
-        return;
-    }
-    if (how != SIM_END_STOPPED) {
-        p->unguarded_incarnation = p->incarnations;
-    } else if (had_process) {
-        sim_process_guardian_on_shutdown(p);
-    }
-    sim_process_guardian_stop(p);
-    if (how == SIM_END_HOST) {
+        break;
+    case SIM_END_STOPPED:
+        if (had_process) {
+            sim_process_guardian_on_shutdown(p);
+        }
+        sim_process_guardian_stop(p);
+        break;
+    case SIM_END_GUARDIAN:
+        kill_guardian(p);
+        break;
+    case SIM_END_HOST:
+        kill_guardian(p);
         sim_cleanups_kill(p);
         p->host_crashes++;
-        sim_clock_reboot(&p->clock, rng_range(&p->rng, 1000000, 30000000));
+        sim_clock_reboot(&p->clock, rng_range(&p->rng, REBOOT_US_MIN, REBOOT_US_MAX));
+        break;
+    case SIM_ENDS:
+        break;
     }
 }
 

@@ -69,22 +69,24 @@ struct sim_watch {
     void (*handled)(void *ctx, uint32_t host);
     /* Called for each hook event (node_observer.event, script_observer.event). */
     void (*event)(void *ctx, uint32_t host, const char *name, raft_term term, struct bytes fields);
-    /* Script callbacks: log lines (without timestamps), load failures that prevent startup,
-     * leader-only tasks and commits (see struct script_observer), and queue lengths after each
-     * run. */
+    /* Called for each log line of a script, without its timestamp. Required if scripts run programs
+     * or send HTTP requests. */
     void (*script_log)(void *ctx, uint32_t host, const char *line);
+    /* Called when a script fails to load, which prevents the start. */
     void (*script_load_failed)(void *ctx, uint32_t host, const char *errmsg);
+    /* These four relay the callbacks of struct script_observer. */
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
     void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
     void (*run_request)(void *ctx, const char *work, const struct script_request *request);
     void (*commit_delivered)(void *ctx, uint32_t host, const struct script_delivery *delivery);
+    /* Called each time the script host has run. */
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);
     /* Called when a mock program starts and when it ends. */
     void (*program)(void *ctx, const struct sim_run *run);
 };
 
 struct sim_process_options {
-    uint32_t host;
+    uint32_t host;      /* index of this host */
     const raft_id *ids; /* current member ID of each host; borrowed */
     uint32_t hosts;
     bool keys; /* authenticate peers with per-disk keys */
@@ -96,8 +98,8 @@ struct sim_process_options {
     struct sim_span start_time;  /* from fork to open */
     struct sim_span reap_time;   /* delay between process exit and sending the exit proofs */
     struct sim_span round_delay; /* delay before a round ends */
-    uint64_t restart_min_us, restart_max_us;
-    const struct script_app *scripts; /* loaded on every start; borrowed */
+    uint64_t restart_min_us, restart_max_us; /* range of the guardian's backoff */
+    const struct script_app *scripts;        /* loaded on every start; borrowed */
     uint32_t scripts_count;
     bool evals; /* enable sim_process_eval() even without scripts */
     bool event_history;

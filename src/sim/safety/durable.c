@@ -39,7 +39,7 @@ void safety_durable_started(struct safety *s, uint32_t host)
 }
 
 /* Discards durability state for indexes >= from. */
-static void truncate(struct safety *s, uint32_t host, raft_index from)
+static void forget_truncated(struct safety *s, uint32_t host, raft_index from)
 {
     struct host_model *h = &s->hosts[host];
     if (h->durable_index >= from) {
@@ -64,7 +64,7 @@ void safety_durable_record_write(struct safety *s, uint32_t host,
 {
     struct host_model *h = &s->hosts[host];
     if (effects->persist.truncate_from != 0) {
-        truncate(s, host, effects->persist.truncate_from);
+        forget_truncated(s, host, effects->persist.truncate_from);
     }
     ARRAY_MAKE_ROOM(h->writes, h->writes_count, h->writes_capacity, 64);
     h->writes[h->writes_count++] = (struct pending_write){
@@ -105,7 +105,8 @@ void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal)
     }
 }
 
-void safety_durable_check_message(struct safety *s, uint32_t host, const struct raft_message *m)
+/* Checks that the term of an outgoing message is durable, and records it as promised. */
+static void announce_term(struct safety *s, uint32_t host, const struct raft_message *m)
 {
     struct host_model *h = &s->hosts[host];
     if (m->term > h->durable_term) {
@@ -117,32 +118,50 @@ void safety_durable_check_message(struct safety *s, uint32_t host, const struct 
     if (m->term > h->promised_term) {
         h->promised_term = m->term;
     }
+}
+
+static void check_vote_is_durable(struct safety *s, uint32_t host, const struct raft_message *m)
+{
+    const struct host_model *h = &s->hosts[host];
     raft_id vote = 0;
     if (m->type == RAFT_MESSAGE_VOTE) {
         vote = s->options.ids[host];
     } else if (m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.granted) {
         vote = m->to;
     }
+    /* Once a later term is durable, the vote of the message's term is no longer stored. */
     if (vote != 0 && m->term == h->durable_term && h->durable_vote != vote) {
         safety_fail(s, host, "persist before send",
                     "sent a vote for %016llx in term %llu, but the durable vote is for %016llx",
                     (unsigned long long)vote, (unsigned long long)m->term,
                     (unsigned long long)h->durable_vote);
     }
-    bool accepts = m->type == RAFT_MESSAGE_APPEND_REPLY && !m->append_reply.rejected;
-    bool installed =
-        m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY && m->install_snapshot_reply.installed;
-    if (accepts || installed) {
-        raft_index match = accepts ? m->append_reply.match : m->install_snapshot_reply.last.index;
-        if (match > h->durable_index) {
-            safety_fail(s, host, "persist before send",
-                        "acknowledged index %llu, but the durable index is at most %llu",
-                        (unsigned long long)match, (unsigned long long)h->durable_index);
-        }
-        if (match > h->promised_index) {
-            h->promised_index = match;
-            h->promised_hash = safety_log_hash(s, host, match);
-        }
+}
+
+/* Checks that the log is durable up to an acknowledged index, and records it as promised. */
+static void announce_match(struct safety *s, uint32_t host, raft_index match)
+{
+    struct host_model *h = &s->hosts[host];
+    if (match > h->durable_index) {
+        safety_fail(s, host, "persist before send",
+                    "acknowledged index %llu, but the durable index is at most %llu",
+                    (unsigned long long)match, (unsigned long long)h->durable_index);
+    }
+    if (match > h->promised_index) {
+        h->promised_index = match;
+        h->promised_hash = safety_log_hash(s, host, match);
+    }
+}
+
+void safety_durable_check_message(struct safety *s, uint32_t host, const struct raft_message *m)
+{
+    announce_term(s, host, m);
+    check_vote_is_durable(s, host, m);
+    if (m->type == RAFT_MESSAGE_APPEND_REPLY && !m->append_reply.rejected) {
+        announce_match(s, host, m->append_reply.match);
+    } else if (m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY &&
+               m->install_snapshot_reply.installed) {
+        announce_match(s, host, m->install_snapshot_reply.last.index);
     }
 }
 

@@ -17,7 +17,7 @@ static uint64_t hash_of(struct bytes data)
     return XXH3_64bits(data.data, data.size);
 }
 
-/* Returns the value of a key, which is 0 for a new one. */
+/* Returns the value of a key, which is inserted with the value 0 if it is new. */
 static uint64_t *get_slot(struct pair_map *map, uint64_t a, uint64_t b)
 {
     const struct pair_key key = {.a = a, .b = b};
@@ -31,7 +31,9 @@ static void on_run_started(void *ctx, const char *work, bool is_holder, uint64_t
     struct fencing_model *m = &s->fencing;
     struct bytes name = bytes_of_string(work);
     const char *slash = strrchr(work, '/');
-    if (is_holder && slash != NULL) { /* The keys of all holders are in one directory. */
+    /* For a holder, `work` is its key. The keys of all holders of a lock or singleton are in one
+     * directory, which therefore names the work. */
+    if (is_holder && slash != NULL) {
         name.size = (size_t)(slash - work);
     }
     uint64_t *latest = get_slot(&m->latest, hash_of(name), is_holder);
@@ -62,6 +64,7 @@ static void on_run_request(void *ctx, const char *work, const struct script_requ
     if (strcmp(request->method, "propose") != 0) {
         return;
     }
+    /* The parameters are [machine, command, args, options]. */
     const struct bytes params = slice_bytes(request->params);
     const uint64_t token = view_u64(view_at(params, 3), "fence");
     const uint64_t run = *get_slot(&m->latest, hash_of(bytes_of_string(work)), false);
@@ -77,6 +80,7 @@ void safety_fencing_applied(struct safety *s, uint32_t host, raft_index index,
     if (m->count == 0 || index <= m->checked || entry->kind != ENTRY_COMMAND) {
         return;
     }
+    /* Every node applies the entry, but only the first one is checked. */
     m->checked = index;
     struct entry_origin origin;
     const struct bytes command = entry_command(entry->payload, &origin);
@@ -84,9 +88,8 @@ void safety_fencing_applied(struct safety *s, uint32_t host, raft_index index,
         return;
     }
     const bool is_holder = origin.fence_key.size > 0;
-    uint64_t *run =
-        get_slot(&m->writers, is_holder ? hash_of(origin.fence_key) : hash_command(command, 0),
-                 origin.fence);
+    const uint64_t writer = is_holder ? hash_of(origin.fence_key) : hash_command(command, 0);
+    uint64_t *run = get_slot(&m->writers, writer, origin.fence);
     if (succeeded && *run != 0 && index > m->runs[*run - 1].write_until) {
         safety_fail(s, host, "fenced writes precede the next run",
                     "entry %" PRIu64 " with token %" PRIu64

@@ -17,10 +17,11 @@ static const char *const election_events[ELECTION_EVENTS] = {"term_change", "lea
 void safety_hooks_started(struct safety *s, uint32_t host)
 {
     struct host_model *h = &s->hosts[host];
-    /* A node with an empty log may be a new member. */
+    /* A node with an empty log may be a new member, whose hooks have no earlier position. */
     if (raft_last_index(node_raft(h->node)) == 0) {
         h->cursors_count = 0;
     }
+    /* Only the hooks with SAFETY_HOOK_PREFIX continue from their position in the last process. */
     size_t kept = 0;
     for (size_t i = 0; i < h->cursors_count; i++) {
         if (h->cursors[i].name_hash != 0) {
@@ -29,6 +30,7 @@ void safety_hooks_started(struct safety *s, uint32_t host)
         }
     }
     h->cursors_count = kept;
+    /* The hooks of a new process must be told its term, if any, and that it does not lead. */
     memset(h->election, 0, sizeof h->election);
     h->election[TERM_CHANGE] =
         (struct election_model){.term = h->term, .count = 1, .applies = h->term != 0};
@@ -43,6 +45,7 @@ void safety_hooks_close(struct host_model *h)
 
 /* ---- commits --------------------------------------------------------------------------------- */
 
+/* Never returns 0, which stands for no name. */
 static uint32_t hash_name(struct bytes name)
 {
     return (uint32_t)XXH3_64bits(name.data, name.size) | 1;
@@ -71,14 +74,16 @@ static bool is_applied(const struct host_model *h, raft_index index)
     return index < h->applied_count && h->applied[index].is_known;
 }
 
-/* The entry must have been applied. */
+/* Returns true if the entry, which must have been applied, passes the filter. An empty name in the
+ * filter matches anything. */
 static bool matches(const struct host_model *h, raft_index index,
                     const struct commit_filter *filter)
 {
     const struct applied_entry *applied = &h->applied[index];
-    if (filter->command[0] == 0 && applied->machine_hash == hash_name(bytes_of_string("kv")) &&
-        applied->command_hash == hash_name(bytes_of_string("lease_keep"))) {
-        return false;
+    const bool is_renewal = applied->machine_hash == hash_name(bytes_of_string("kv")) &&
+                            applied->command_hash == hash_name(bytes_of_string("lease_keep"));
+    if (is_renewal && filter->command[0] == 0) {
+        return false; /* A hook receives lease renewals only if it asks for them by name. */
     }
     return (applied->took_effect || filter->includes_rejected) &&
            (filter->machine[0] == 0 ||
@@ -87,6 +92,8 @@ static bool matches(const struct host_model *h, raft_index index,
             hash_name(bytes_of_string(filter->command)) == applied->command_hash);
 }
 
+/* Returns the position of the hook, and creates it on the first delivery. A hook that lasts across
+ * restarts is identified by its name, and any other by its subscription. */
 static struct commit_cursor *get_cursor(struct host_model *h,
                                         const struct script_delivery *delivery)
 {
@@ -127,7 +134,7 @@ void safety_hooks_on_delivery(void *ctx, uint32_t host, const struct script_deli
                     "hook %s received index %llu after %llu", delivery->name, first, previous);
     }
     if (previous == 0) {
-        return;
+        return; /* A new hook may begin anywhere. */
     }
     for (unsigned long long index = previous + 1; index < first; index++) {
         if (!is_applied(h, index) || matches(h, index, delivery->filter)) {
@@ -159,6 +166,8 @@ static void record_election_event(struct host_model *h, const char *name, raft_t
     }
 }
 
+/* Checks and records a report from SAFETY_ELECTION_HOOKS: a violation, the first call of a
+ * generation, or a completed call. */
 static void check_election_call(struct safety *s, uint32_t host, struct bytes call)
 {
     char violation[128];
@@ -169,7 +178,7 @@ static void check_election_call(struct safety *s, uint32_t host, struct bytes ca
     uint64_t app = view_u64(call, "app"), event = view_u64(call, "event");
     raft_term term = view_u64(call, "term");
     if (app >= SAFETY_APPS || event >= ELECTION_EVENTS) {
-        return;
+        return; /* The hooks also report leader_lost, whose calls are not modeled. */
     }
     if (view_bool(call, "has_started")) {
         for (int i = 0; i < ELECTION_EVENTS; i++) {
@@ -181,8 +190,9 @@ static void check_election_call(struct safety *s, uint32_t host, struct bytes ca
     bool is_older = term < e->calls[app].term;
     e->calls[app].count = e->calls[app].term == term ? e->calls[app].count + 1 : 1;
     e->calls[app].term = term;
-    /* A node that loses a leader and finds it again announces it twice in the same term. The
-     * observer does not see the step_down that precedes a shutdown. */
+    /* A node that loses a leader and finds it again announces it twice in the same term, so a call
+     * is extra only if there are more calls than events. Extra calls of step_down are allowed,
+     * because the observer does not see the one that precedes a shutdown. */
     const bool is_extra = term > e->term || (term == e->term && e->calls[app].count > e->count);
     if (is_older || (is_extra && event != STEP_DOWN)) {
         safety_fail(s, host, "hooks handle each election event once, in order",

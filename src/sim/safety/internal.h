@@ -19,6 +19,7 @@
 /* A write requested by the Raft core that is not yet known to be durable. */
 struct pending_write {
     uint64_t jobs_started; /* only later disk jobs can contain this write */
+    /* The rest is a copy of raft_effects.persist. */
     bool hard_state;
     raft_term term;
     raft_id vote;
@@ -58,7 +59,6 @@ struct host_model {
     /* As of the last step of this process. */
     enum raft_role role;
     raft_term term;
-    raft_id vote;
     raft_index commit_index;
     raft_index last_applied;
     int64_t applied_cluster_time_ms;
@@ -93,6 +93,7 @@ struct host_model {
     struct election_model election[ELECTION_EVENTS];
 };
 
+/* What the cluster has agreed on at one log index. */
 struct committed {
     uint64_t hash;         /* prefix hash */
     raft_term term;        /* term in which the commit was first observed */
@@ -105,8 +106,8 @@ struct singleton_model {
     uint64_t token;
     uint32_t host;
     uint64_t host_crashes; /* the host's crash count at the time of acquisition */
-    uint32_t processes;
-    bool needs_cleanup;
+    uint32_t processes;    /* running programs of the holder, including its cleanup */
+    bool needs_cleanup;    /* a work program has started, and no cleanup since */
 };
 
 /* A run of leader-only work, or a holder of a lock or singleton. */
@@ -137,7 +138,7 @@ struct safety {
     struct pair_map votes;       /* (id, term) -> candidate */
     struct pair_map prefixes;    /* (index, term) -> hash of the prefix */
     struct pair_map configs;     /* (prefix hash at a config entry, 0) -> voters */
-    struct pair_map commands;    /* (session, number) or (value, 1) -> index */
+    struct pair_map commands;    /* sequence_key() or value_key() of log.c -> index */
     struct committed *committed; /* by index */
     raft_index committed_count;  /* [1, committed_count] */
     size_t committed_capacity;
@@ -174,6 +175,7 @@ uint64_t safety_hash(uint64_t a, uint64_t b);
 void safety_time_check(struct safety *s, uint32_t host);
 
 /* log.c */
+/* Rebuilds the host's modeled log from what the node has recovered, and checks it. */
 void safety_log_started(struct safety *s, uint32_t host);
 /* Records a log truncation requested by the Raft core. */
 void safety_log_truncated(struct safety *s, uint32_t host, raft_index from);
@@ -190,6 +192,8 @@ void safety_log_restored(struct safety *s, uint32_t host, raft_index last);
 bool safety_log_is_disputed(const struct safety *s, raft_index index);
 /* Returns the voter bitmask of the latest configuration in the host's log. */
 uint32_t safety_log_voters(const struct safety *s, uint32_t host);
+/* Returns the prefix hash, which covers the host's entries [1, index]. Returns 0 if index is 0 or
+ * past the end. The hash of an entry is never 0. */
 uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index);
 
 /* scripts.c */
@@ -219,12 +223,16 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run);
 void safety_load_check(struct safety *s, uint32_t host);
 
 /* durable.c */
+/* Checks that the recovered state includes all that the host has promised. Call it after
+ * safety_log_started(). */
 void safety_durable_started(struct safety *s, uint32_t host);
 /* Records that a durable snapshot has replaced the host's log. */
 void safety_durable_replaced(struct safety *s, uint32_t host, raft_index last);
 void safety_durable_record_write(struct safety *s, uint32_t host,
                                  const struct raft_effects *effects);
+/* Records that disk job number `ordinal` has completed with a sync. */
 void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal);
+/* Checks that what an outgoing message announces is durable, and records it as promised. */
 void safety_durable_check_message(struct safety *s, uint32_t host, const struct raft_message *m);
 /* Returns true if the log prefix is durable on a majority of voters. */
 bool safety_durable_on_majority(const struct safety *s, uint32_t voters, raft_index index,

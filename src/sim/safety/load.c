@@ -27,8 +27,8 @@ static uint64_t cache_bytes_max(const struct safety *s)
     return l->cache_bytes + l->uncommitted_bytes + l->window_bytes + l->append_bytes + SLACK_BYTES;
 }
 
-/* The check visits every request, so it skips one event for each. Its cost per event is then
- * constant. */
+/* node_check_requests() visits every request. It runs only after more events than there are
+ * requests, which keeps its average cost per event constant. */
 static void check_requests(struct host_model *h, const struct node_load *load)
 {
     const uint64_t requests = load->pending + load->renewals + load->forwarded + load->reads;

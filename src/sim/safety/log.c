@@ -14,6 +14,8 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
     return index <= h->length && h->hashes != NULL ? h->hashes[index] : 0;
 }
 
+/* Appends an entry to the host's modeled log. Unless record_config() has seen this prefix, the
+ * entry inherits the voters of its predecessor. Index 0 stands for the empty log. */
 static void push_hash(struct safety *s, uint32_t host, uint64_t hash)
 {
     struct host_model *h = &s->hosts[host];
@@ -68,6 +70,7 @@ static void record_entry(struct safety *s, uint32_t host, const struct raft *cor
     raft_term logged_term;
     struct bytes body;
     if (!node_log_entry(h->node, index, &logged_term, &body)) {
+        /* The body is not in memory, so rely on the hash from when the entry was first seen. */
         const uint64_t *known = pair_map_get(&s->prefixes, key);
         if (known == NULL) {
             safety_fail(s, host, "log matching",
@@ -162,7 +165,8 @@ void safety_log_truncated(struct safety *s, uint32_t host, raft_index from)
 
 /* ---- committed ------------------------------------------------------------------------------ */
 
-static struct committed *committed_at(struct safety *s, raft_index index)
+/* Returns the record for an index, and extends the committed prefix to it with empty records. */
+static struct committed *ensure_committed(struct safety *s, raft_index index)
 {
     while (index >= s->committed_capacity) {
         s->committed_capacity = s->committed_capacity == 0 ? 1024 : s->committed_capacity * 2;
@@ -181,7 +185,7 @@ static void record_commits(struct safety *s, uint32_t host)
     raft_index lo = s->committed_count + 1;
     raft_index hi = h->commit_index;
     for (raft_index i = lo; i <= hi; i++) {
-        struct committed *c = committed_at(s, i);
+        struct committed *c = ensure_committed(s, i);
         c->hash = safety_log_hash(s, host, i);
         c->term = h->term;
     }
@@ -228,6 +232,7 @@ static void check_completeness(struct safety *s, uint32_t host)
         return;
     }
     h->leader_since = 0;
+    /* Find the last entry that was committed in an earlier term. Its hash covers all before it. */
     raft_index i = s->committed_count;
     while (i > 0 && s->committed[i].term >= term) {
         i--;
@@ -281,6 +286,7 @@ static struct pair_key sequence_key(const struct entry *entry)
                              .b = entry->seq << 1};
 }
 
+/* Both kinds of key share one map. b is odd here and even in sequence_key(). */
 static struct pair_key value_key(struct bytes value)
 {
     return (struct pair_key){.a = XXH3_64bits(value.data, value.size), .b = 1};
@@ -303,6 +309,7 @@ raft_index safety_command_index(const struct safety *s, struct bytes value)
     return index != NULL ? *index : 0;
 }
 
+/* Never returns 0, which means "not applied" in struct committed. */
 static uint64_t state_hash_of(const struct safety *s, uint32_t host)
 {
     const struct state_hash state = state_hash(node_state(s->hosts[host].node));
@@ -339,8 +346,9 @@ void safety_log_restored(struct safety *s, uint32_t host, raft_index last)
     }
 }
 
-void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
-                        const struct entry *entry, enum err outcome, bool duplicate)
+/* Hashes an entry, its outcome and the resulting state. Never returns 0. */
+static uint64_t hash_applied(const struct safety *s, uint32_t host, struct raft_pos pos,
+                             const struct entry *entry, enum err outcome, bool duplicate)
 {
     const struct state_hash state = state_hash(node_state(s->hosts[host].node));
     uint64_t hash = safety_hash(pos.term, (uint64_t)entry->kind);
@@ -349,15 +357,24 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
     hash = safety_hash(hash, (uint64_t)entry->cluster_time_ms);
     hash = safety_hash(hash, (uint64_t)entry->wall_ms);
     hash = safety_hash(hash, state.lo);
-    hash = safety_hash(hash, state.hi) | 1;
+    return safety_hash(hash, state.hi) | 1;
+}
+
+void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
+                        const struct entry *entry, enum err outcome, bool duplicate)
+{
+    const uint64_t hash = hash_applied(s, host, pos, entry, outcome, duplicate);
     world_mix(s->world, pos.index, hash);
+    /* Commits are normally recorded after each event, but one event can commit and apply. */
     if (pos.index > s->committed_count) {
         safety_log_check(s, host);
     }
     if (safety_is_corrupted(s, host)) {
         return;
     }
-    struct committed *c = committed_at(s, pos.index);
+    struct committed *c = ensure_committed(s, pos.index);
+    /* The first node to apply an entry sets the expected result. While nodes may disagree because
+     * of a skip, the latest result replaces it. */
     if (c->applied_hash == 0 || (c->applied_hash != hash && safety_log_is_disputed(s, pos.index))) {
         c->applied_hash = hash;
         c->state_hash = state_hash_of(s, host);

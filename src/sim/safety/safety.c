@@ -34,6 +34,7 @@ void safety_fail(struct safety *s, uint32_t host, const char *rule, const char *
 
 /* ---- process events -------------------------------------------------------------------------- */
 
+/* Records a vote, and checks that the host has cast no other in the term. */
 static void check_vote(struct safety *s, uint32_t host, raft_term term, raft_id candidate)
 {
     uint64_t first =
@@ -60,6 +61,7 @@ static void record_leader(struct safety *s, uint32_t host)
     s->stats.elections++;
 }
 
+/* Checks that the term and commit index have not decreased, and updates the host's model. */
 static void track_step(struct safety *s, uint32_t host, const struct raft *core)
 {
     struct host_model *h = &s->hosts[host];
@@ -127,7 +129,8 @@ static void on_start_failed(void *ctx, uint32_t host, enum err err, const char *
     timeline_note(s->timeline, safety_timeline_position(s, host), "failed to start: %s", errmsg);
     /* Startup may fail on a full, failing or corrupt disk, but must succeed after a plain crash. */
     bool corrupted = sim_fs_was_flipped(sim_process_disk(s->options.all[host]));
-    if (err != ERR_NO_SPACE && err != ERR_IO && !(err == ERR_CORRUPT && corrupted)) {
+    bool is_expected = err == ERR_NO_SPACE || err == ERR_IO || (err == ERR_CORRUPT && corrupted);
+    if (!is_expected) {
         safety_fail(s, host, "crash recovery", "%s: %s", err_name(err), errmsg);
     }
     if (s->options.rejected != NULL) {
@@ -201,7 +204,8 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     track_step(s, host, core);
     track_snapshots(s, host, event, effects);
     raft_check(core);
-    /* No simulated fault clones or rolls back a disk. */
+    /* A quarantine means that a node's data may be a clone, an older copy or damaged. No simulated
+     * fault should cause one, unless a test has corrupted the host's state. */
     if (node_quarantine(h->node) != NULL && !safety_is_corrupted(s, host)) {
         safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
     }
@@ -288,7 +292,7 @@ static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
     }
     const struct raft_message *m = &s->decoded.message;
     if (is_prevote(m)) {
-        return;
+        return; /* A pre-vote binds nobody, and its term need not be durable. */
     }
     if (m->type == RAFT_MESSAGE_VOTE) {
         check_vote(s, host, m->term, s->options.ids[host]);

@@ -110,11 +110,16 @@ raft_index safety_command_index(const struct safety *s, struct bytes value);
  * miss no entry across restarts either. */
 #define SAFETY_HOOK_PREFIX "safety."
 
-/* The apps whose election hooks are checked. They must include the Lua code below. Its arguments are
- * string literals: the number of the app, and a statement that each call runs, which may wait or
- * fail. `latest` has the newest event that a call has begun to handle, in all and by condition. Each
- * generation reports its first call. From then on, it must handle the current events again. */
+/* The apps whose election hooks are checked. They must include SAFETY_ELECTION_HOOKS. */
 enum safety_app { SAFETY_LOCAL_APP, SAFETY_DEPLOYED_APP, SAFETY_APPS };
+
+/* Lua code that registers the election hooks and reports their calls to the checker. The arguments
+ * are string literals: the number of the app, and a statement that each call runs, which may wait
+ * or fail.
+ *
+ * Events that supersede each other share a condition. `latest` holds the sequence number of the
+ * newest event that a call has begun to handle, both overall and for each condition. A new
+ * generation of the app reports its first call, because it must handle the current events again. */
 #define SAFETY_ELECTION_EVENT "safety.election"
 #define SAFETY_ELECTION_HOOKS(app, work)                                                  \
     "local core = require 'moonkeeper.core'\n"                                            \
@@ -157,7 +162,7 @@ struct safety_stats {
     raft_term term_max;
     uint64_t commits_delivered; /* delivered to hooks */
     uint64_t gaps_reported;
-    uint64_t leader_slices;
+    uint64_t leader_slices; /* time slices of leader-only tasks */
     uint64_t singleton_holders;
     uint64_t ends[SIM_ENDS];      /* process exits, by enum sim_end */
     uint64_t rejected[ERR_COUNT]; /* failed starts, by error */

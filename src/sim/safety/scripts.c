@@ -49,10 +49,11 @@ static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_que
     struct safety *s = ctx;
     struct script_limits limits = s->options.script_limits;
     script_limits_set_defaults(&limits);
+    /* The app manager makes requests too, but queues->apps does not count it. */
     const uint64_t pending_max =
         (queues->apps + 1) * (limits.requests_max + SCRIPT_URGENT_REQUESTS_MAX) +
         INTERNAL_REQUESTS_MAX;
-    /* Each request may follow the cancellation of another. */
+    /* Besides each pending request, the queue may hold the cancellation of an earlier one. */
     const uint64_t in_transit_max = 2 * pending_max;
     if (queues->events > limits.events_max || queues->commits > limits.commits_max ||
         queues->pending > pending_max || queues->requests > in_transit_max) {

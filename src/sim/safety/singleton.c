@@ -14,8 +14,9 @@ static bool is_cleanup_outstanding(const struct safety *s)
     return m->needs_cleanup && sim_process_host_crashes(s->options.all[m->host]) == m->host_crashes;
 }
 
-/* Checks an action of the holder with this token. */
-static void observe(struct safety *s, uint32_t host, uint64_t token)
+/* Handles an action of the holder with this token. If the token differs from the last one, checks
+ * that the previous holder has finished, and replaces the model with one for the new holder. */
+static void track_holder(struct safety *s, uint32_t host, uint64_t token)
 {
     struct singleton_model *m = &s->singleton;
     if (token == m->token) {
@@ -42,11 +43,12 @@ static bool is_enabled(const struct safety *s)
 
 void safety_singleton_on_event(struct safety *s, uint32_t host, struct bytes fields)
 {
+    /* The fields are {payload = token}. Skip the map's header and its only key. */
     struct reader r = reader_of(fields);
     read_map(&r);
     read_skip(&r);
     if (is_enabled(s)) {
-        observe(s, host, read_u64(&r));
+        track_holder(s, host, read_u64(&r));
     }
 }
 
@@ -54,11 +56,12 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run)
 {
     struct safety *s = ctx;
     struct singleton_model *m = &s->singleton;
-    bool is_work = strcmp(run->name, SAFETY_SINGLETON_WORK) == 0;
-    if (!is_enabled(s) || (!is_work && strcmp(run->name, SAFETY_SINGLETON_UNDO) != 0)) {
+    const bool is_work = strcmp(run->name, SAFETY_SINGLETON_WORK) == 0;
+    const bool is_cleanup = strcmp(run->name, SAFETY_SINGLETON_UNDO) == 0;
+    if (!is_enabled(s) || !(is_work || is_cleanup)) {
         return;
     }
-    observe(s, run->host, strtoull(run->arguments, NULL, 10));
+    track_holder(s, run->host, strtoull(run->arguments, NULL, 10));
     if (run->ended) {
         m->processes--;
         return;
@@ -69,7 +72,7 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run)
                     "%s started while another program with token %" PRIu64 " was running",
                     run->name, m->token);
     }
-    /* Any cleanup attempt satisfies this check. If the lease is released after a failed attempt,
-     * the retry overlaps with the next holder. */
+    /* Any attempt counts as the cleanup, even one that fails. If the next holder starts before a
+     * retry, track_holder() still reports the overlap, because the retry has the older token. */
     m->needs_cleanup = is_work;
 }

@@ -4,7 +4,7 @@
 #include "base/min.h"
 #include "sim/safety/internal.h"
 
-enum { ROUNDING_US = 100 };
+enum { ROUNDING_US = 100 }; /* tolerance for rounding in the clocks */
 
 void safety_time_check(struct safety *s, uint32_t host)
 {
@@ -17,6 +17,8 @@ void safety_time_check(struct safety *s, uint32_t host)
         }
     }
     uint64_t allowed_us = world_now_us(s->world) * (1000 + s->options.drift_permille) / 1000;
+    /* Cluster time was too fast over some interval exactly if its lead over the fastest allowed
+     * clock has grown since an earlier moment. It suffices to compare with the smallest lead. */
     int64_t ahead_us = (int64_t)s->elapsed_us - (int64_t)allowed_us;
     if (ahead_us > s->min_lead_us + ROUNDING_US) {
         safety_fail(s, host, "cluster time respects the drift bound",
