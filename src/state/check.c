@@ -3,6 +3,7 @@
 #include "state/internal.h"
 #include "state/tree_node.h"
 
+/* Totals of the tree so far, which must match those in struct tree at the end. */
 struct walk {
     const struct lifetime *lifetime;
     uint64_t count;
@@ -51,6 +52,7 @@ static void check_node(struct walk *w, const struct tree_node *n, bool is_root, 
 {
     ASSERT(n->object.size_bytes == tree_node_size(n->level));
     ASSERT(n->count <= TREE_NODE_CAPACITY);
+    /* A root needs only one record, or two children. */
     ASSERT(n->count >= (is_root ? 1 + tree_node_first(n) : TREE_NODE_MIN));
     check_object(w, &n->object);
     check_keys(n, b);

@@ -8,6 +8,7 @@
  * exhausted. */
 static bool load_record(struct state_cursor *c)
 {
+    /* Climb out of exhausted nodes. The loop further down descends to the leftmost leaf below. */
     while (c->depth > 0 && c->path[c->depth - 1].at == c->path[c->depth - 1].node->count) {
         c->depth--;
         if (c->depth > 0) {
@@ -31,6 +32,8 @@ static bool load_record(struct state_cursor *c)
         c->path[c->depth].at = 0;
         c->depth++;
     }
+    /* A write may free the record, so state_next() needs a copy of the key. Snapshots never
+     * change. */
     if (c->state != NULL && c->key.size > 0) {
         memcpy(c->last, c->key.data, c->key.size);
     }
@@ -41,7 +44,7 @@ static bool load_record(struct state_cursor *c)
 /* Seeks to the first key >= key, or > key if exclusive is set. */
 static bool seek(struct state_cursor *c, struct bytes key, bool exclusive)
 {
-    bool equal = false;
+    bool equal = false; /* Only the leaf sets it. */
     c->depth = 0;
     for (const struct tree_node *node = c->root; node != NULL;) {
         ASSERT(c->depth < STATE_HEIGHT_MAX);
@@ -78,6 +81,7 @@ bool state_next(struct state_cursor *c)
 {
     ASSERT(c->depth > 0);
     if (c->state != NULL && c->writes != c->state->writes) {
+        /* A write may have freed the nodes on the path. */
         c->root = c->state->current.root;
         c->writes = c->state->writes;
         return seek(c, bytes_of(c->last, c->last_size), true);

@@ -13,7 +13,8 @@ enum {
     LEAF_COST_BYTES = 8 << 10 /* cost of visiting a leaf, expressed in bytes copied */
 };
 
-/* Sets d->next to the lower bound of the leaf after the path. Returns false at the last leaf. */
+/* Sets d->next to the lower bound of the leaf after the path. At the last leaf, rewinds d->next for
+ * the next pass and returns false. */
 static bool advance(struct defragment *d, const struct tree_path *path)
 {
     for (size_t i = path->depth; i-- > 0;) {
@@ -38,6 +39,8 @@ bool state_defragment(struct state *s)
     if (s->restoring) {
         return false;
     }
+    /* A pass cannot free all unused memory. The next one therefore starts only when the amount has
+     * grown from its low point, by a margin that is larger for a larger state. */
     if (l->pool.unused_bytes < d->baseline_bytes) {
         d->baseline_bytes = l->pool.unused_bytes;
     }
@@ -50,7 +53,7 @@ bool state_defragment(struct state *s)
         struct tree_path path;
         tree_find(&s->current, bytes_of(d->next, d->next_size), &path);
         cost_bytes += LEAF_COST_BYTES + tree_defragment(&s->current, l, &path);
-        s->writes++;
+        s->writes++; /* Objects may have moved, which invalidates cursors and saved paths. */
         d->is_running = advance(d, &path);
     }
     return d->is_running;

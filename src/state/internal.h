@@ -23,8 +23,8 @@ struct defragment {
 struct state {
     struct tree current;
     uint64_t writes; /* Modification counter, used to revalidate cursors. */
-    /* The record that state_get_for_update() has found. Valid if it is not empty and `writes`
-     * equals found_writes. */
+    /* The record that state_get_for_update() has found. The path is valid if its depth is not 0
+     * and `writes` still equals found_writes. */
     struct tree_path found;
     uint64_t found_writes;
     struct lifetime lifetime;
@@ -42,12 +42,13 @@ struct state {
     size_t undo_capacity;
 
     bool restoring;
-    struct tree incoming;
+    struct tree incoming; /* The contents that are being restored. */
 };
 
 /* ---- read_set.c ------------------------------------------------------------------------------ */
 
 void read_set_add(struct state_read_set *read_set, struct bytes key);
+/* Makes the read set match a write to any key. */
 void read_set_add_all(struct state_read_set *read_set);
 
 #endif

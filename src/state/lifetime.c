@@ -4,10 +4,11 @@
 #include "state/tree_node.h"
 
 enum {
-    CHUNK_CAPACITY = 252,
-    STEP_BYTES = 4096 /* Unmapping a page costs about as much as freeing an object. */
+    CHUNK_CAPACITY = 252, /* Makes a chunk 2 KiB. */
+    STEP_BYTES = 4096     /* Unmapping a page costs about as much as freeing an object. */
 };
 
+/* Part of a snapshot's stack of retired objects. */
 struct retired_chunk {
     struct object object;
     struct retired_chunk *next;
@@ -109,6 +110,7 @@ static struct object *pop_retired(struct lifetime *l, struct state_snapshot *sna
  * Returns the cost in steps. */
 static size_t free_or_defer(struct lifetime *l, struct object *o, uint64_t epoch)
 {
+    /* Only a snapshot taken between the object's creation and its retirement references it. */
     struct state_snapshot *s = TAILQ_FIRST(&l->live);
     while (s != NULL && s->epoch >= epoch) {
         s = TAILQ_NEXT(s, link);
@@ -165,6 +167,8 @@ static size_t step_retired_tree(struct lifetime *l, struct retired_tree *tree)
     return free_or_defer(l, &node->keys[at]->object, tree->epoch);
 }
 
+/* Disposes of one object that a released snapshot kept alive, or of the snapshot once none is left.
+ * Newer snapshots do not reference these objects. Returns the cost in steps. */
 static size_t reclaim_released(struct lifetime *l, struct state_snapshot *snapshot)
 {
     struct object *o = pop_retired(l, snapshot);
@@ -209,8 +213,8 @@ bool lifetime_reclaim(struct lifetime *l, size_t steps_max)
 
 struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current)
 {
-    /* Range reads take snapshots. The epoch limit allows 80,000 snapshots per second for a
-     * century. */
+    /* Range reads take snapshots, so clients can advance the epoch. They cannot reach the limit,
+     * which allows 80,000 snapshots per second for a century. */
     ASSERT(l->epoch < OBJECT_EPOCH_MAX);
     struct state_snapshot *snapshot = alloc_metadata(l, sizeof *snapshot);
     snapshot->tree = *current;

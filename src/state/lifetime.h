@@ -39,7 +39,7 @@ struct lifetime {
     struct snapshot_list released; /* Snapshots awaiting reclamation. */
     struct retired_tree_list retired_trees;
     struct pool pool;
-    uint64_t object_bytes;
+    uint64_t object_bytes;         /* Records and tree nodes, including retired ones. */
     uint64_t metadata_bytes;       /* Bookkeeping memory. */
     uint64_t retained_total_bytes; /* Total size of all objects retired while shared. */
 };

@@ -5,10 +5,12 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/poison.h"
 
 enum {
-    EXACT_BYTES_MAX = 128, /* 8-byte steps up to this size, then 8 classes per power of two. */
+    EXACT_BYTES_LOG2 = 7,
+    EXACT_BYTES_MAX = 1 << EXACT_BYTES_LOG2, /* Up to here, 8-byte steps; see size_class_for(). */
     EXACT_CLASSES = EXACT_BYTES_MAX / 8 + 1,
     SLAB_BYTES_MIN = 4096,  /* First slab size in a class; later slabs double. */
     SLAB_DOUBLINGS_MAX = 6, /* Up to 256 KiB, which takes about 20 µs to unmap. */
@@ -16,7 +18,8 @@ enum {
     MAPPED_BYTES_MIN = 32768 /* malloc packs smaller slabs better. */
 };
 
-/* A free cell keeps its index at the same offset as struct object. */
+/* A cell in a slab's free list. The link overwrites the start of the object's header, but not its
+ * index, which therefore survives until the cell is reused. */
 struct free_cell {
     struct free_cell *next;
     uint16_t cell;
@@ -27,11 +30,11 @@ _Static_assert((SLAB_BYTES_MIN << SLAB_DOUBLINGS_MAX) / sizeof(struct object) < 
                "cell indexes must fit");
 
 struct slab {
-    LIST_ENTRY(slab) link; /* Linked while the slab has free cells. */
+    LIST_ENTRY(slab) link; /* In the open list of its class, or in pool.empty; unlinked if full. */
     struct free_cell *free;
     uint32_t capacity; /* cells */
     uint32_t touched;  /* High-water mark; all later cells are free. */
-    uint32_t live;
+    uint32_t live;     /* Cells in use. */
     uint32_t cell_bytes;
     uint32_t size_bytes;
     _Alignas(8) uint8_t cells[];
@@ -84,10 +87,12 @@ static struct size_class size_class_for(uint32_t size_bytes)
         uint32_t number = (size_bytes + 7) / 8;
         return (struct size_class){.number = number, .cell_bytes = 8 * number};
     }
+    /* The size is in (2^log2, 2^(log2 + 1)]. That range is divided into 8 equal parts, and the size
+     * is rounded up to the end of its part. */
     uint32_t log2 = 31 - (uint32_t)__builtin_clz(size_bytes - 1);
     uint32_t step = (1u << log2) / 8;
     uint32_t part = (size_bytes - 1 - (1u << log2)) / step;
-    return (struct size_class){.number = EXACT_CLASSES + (log2 - 7) * 8 + part,
+    return (struct size_class){.number = EXACT_CLASSES + (log2 - EXACT_BYTES_LOG2) * 8 + part,
                                .cell_bytes = (1u << log2) + (part + 1) * step};
 }
 
@@ -126,6 +131,7 @@ size_t pool_trim(struct pool *p)
 void pool_close(struct pool *p)
 {
     for (uint32_t i = 0; i < POOL_CLASSES; i++) {
+        /* pool_free() keeps the last slab of a class even if it is unused. */
         struct slab *s = LIST_FIRST(&p->classes[i].open);
         if (s != NULL) {
             retire_slab(p, i, s);
@@ -137,13 +143,18 @@ void pool_close(struct pool *p)
     }
 }
 
+static uint32_t next_slab_bytes(const struct pool *p, struct size_class c)
+{
+    const uint64_t doublings = min_u64(p->classes[c.number].slab_count, SLAB_DOUBLINGS_MAX);
+    const uint32_t min_bytes = (uint32_t)sizeof(struct slab) + SLAB_CELLS_MIN * c.cell_bytes;
+    return (uint32_t)max_u64((uint64_t)SLAB_BYTES_MIN << doublings, min_bytes);
+}
+
 static struct slab *add_slab(struct pool *p, struct size_class c)
 {
-    uint32_t doublings = p->classes[c.number].slab_count++;
-    doublings = doublings < SLAB_DOUBLINGS_MAX ? doublings : SLAB_DOUBLINGS_MAX;
-    uint32_t size_bytes = (uint32_t)SLAB_BYTES_MIN << doublings;
-    uint32_t min_bytes = (uint32_t)sizeof(struct slab) + SLAB_CELLS_MIN * c.cell_bytes;
-    size_bytes = size_bytes > min_bytes ? size_bytes : min_bytes;
+    const uint32_t size_bytes = next_slab_bytes(p, c);
+    p->classes[c.number].slab_count++;
+    /* Only the first empty slab is considered for reuse, which keeps the time constant. */
     struct slab *s = LIST_FIRST(&p->empty);
     if (s != NULL && s->size_bytes == size_bytes) {
         LIST_REMOVE(s, link);

@@ -16,7 +16,7 @@
 struct object {
     uint32_t epoch_low;  /* Low 32 bits of the creation epoch; see lifetime.h. */
     uint32_t size_bytes; /* Requested size. */
-    uint16_t cell;       /* Index within the slab. */
+    uint16_t cell;       /* Index within the slab; UINT16_MAX for a large object. */
     uint16_t epoch_high;
 };
 
@@ -29,7 +29,7 @@ static inline uint64_t object_epoch(const struct object *o)
 
 enum {
     POOL_OBJECT_BYTES_MAX = 32768, /* Larger objects are allocated individually. */
-    POOL_CLASSES = 81
+    POOL_CLASSES = 81 /* Number of size classes up to that size; pool_init() verifies it. */
 };
 
 struct slab;

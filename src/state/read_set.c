@@ -14,6 +14,7 @@ void read_set_add(struct state_read_set *read_set, struct bytes key)
     if (read_set->count < STATE_READ_SET_MAX) {
         read_set->keys[read_set->count].hash = hash_bytes(key);
     }
+    /* The key that does not fit raises the count above the limit, where it then stays. */
     if (!watches_all_keys(read_set)) {
         read_set->count++;
     }
@@ -28,7 +29,7 @@ void state_track_reads(struct state *s, struct state_read_set *read_set)
 {
     s->read_set = read_set;
     if (read_set != NULL) {
-        ASSERT(read_set->keys[0].waiter.group == NULL);
+        ASSERT(read_set->keys[0].waiter.group == NULL); /* The set is not being watched. */
         read_set->count = 0;
     }
 }

@@ -30,6 +30,7 @@ struct state_hash record_hash(const struct record *r)
     return (struct state_hash){.lo = h.low64, .hi = h.high64};
 }
 
+/* The hash of the pair must equal record_hash() of a record with the same contents. */
 struct state_hash state_hash_add_pair(struct state_hash sum, struct bytes key, struct bytes value)
 {
     XXH3_state_t *x = XXH3_createState();

@@ -18,7 +18,7 @@ enum err state_restore_add(struct state *s, struct bytes key, struct bytes value
     }
     struct tree_path path;
     if (tree_find(&s->incoming, key, &path) || !tree_is_end(&path)) {
-        return ERR_CORRUPT;
+        return ERR_CORRUPT; /* The key is not greater than all earlier ones. */
     }
     struct record *r = record_new(&s->lifetime, key, value);
     tree_insert(&s->incoming, &s->lifetime, &path, r);

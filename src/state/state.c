@@ -107,7 +107,8 @@ static void notify_listener(const struct state_listener *listener, const struct 
     }
 }
 
-/* Journals or publishes a write and wakes its watchers. */
+/* Journals or publishes a write and wakes its watchers. Takes ownership of the old record. `old` is
+ * NULL for an insert, and `current` for a delete. */
 static void finish_write(struct state *s, struct bytes key, struct record *old,
                          struct record *current)
 {
@@ -132,6 +133,7 @@ static void finish_write(struct state *s, struct bytes key, struct record *old,
 
 bool state_get_for_update(struct state *s, struct bytes key, struct bytes *value_out)
 {
+    /* Only state_get() records the key in the read set. */
     if (s->read_set != NULL) {
         return state_get(s, key, value_out);
     }
@@ -248,7 +250,7 @@ static void undo(struct state *s, struct undo u)
 void state_rollback(struct state *s)
 {
     ASSERT(s->in_transaction);
-    s->writes += s->undo_count;
+    s->writes += s->undo_count; /* Undoing a write invalidates cursors, as the write did. */
     while (s->undo_count > 0) {
         undo(s, s->undo[--s->undo_count]);
     }

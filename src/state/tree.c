@@ -105,7 +105,7 @@ static void *relocate(struct lifetime *l, struct object *o, size_t *copied_bytes
         return o;
     }
     struct object *copy = lifetime_alloc(l, o->size_bytes);
-    memcpy(copy + 1, o + 1, o->size_bytes - sizeof *o);
+    memcpy(copy + 1, o + 1, o->size_bytes - sizeof *o); /* The copy keeps its own header. */
     *copied_bytes += o->size_bytes;
     lifetime_retire(l, o);
     return copy;
@@ -114,6 +114,7 @@ static void *relocate(struct lifetime *l, struct object *o, size_t *copied_bytes
 size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *path)
 {
     size_t copied_bytes = 0;
+    /* The pointer, in the tree or the parent, through which the next node is reached. */
     struct tree_node **link = &t->root;
     make_path_writable(t, l, path);
     for (size_t i = 0; i < path->depth; i++) {
@@ -126,6 +127,7 @@ size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *pat
             }
             break;
         }
+        /* Slot 0 has no separator. The others move when the pass visits their child. */
         if (at > 0) {
             node->keys[at] = relocate(l, &node->keys[at]->object, &copied_bytes);
         }
@@ -187,6 +189,7 @@ static struct tree_node *split_and_insert(struct lifetime *l, struct tree_node *
     } else {
         tree_node_insert(right, at - split_at, key, child);
     }
+    /* An inner node gives up one of its keys as the separator. Leaves need a new one. */
     if (left->level == 0) {
         *separator_out = new_separator(l, left, right);
     }
@@ -213,6 +216,8 @@ void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, str
         return;
     }
     make_path_writable(t, l, path);
+    /* Insert into the leaf. Each split leaves a separator and a new right sibling, which the parent
+     * inserts after the child on the path. */
     struct record *key = r;
     struct tree_node *child = NULL;
     for (size_t i = path->depth; i-- > 0;) {
@@ -253,19 +258,20 @@ static void rebalance(struct lifetime *l, struct tree_node *parent, size_t slot)
 
     size_t count = (size_t)left->count + right->count;
     size_t left_count = count <= TREE_NODE_MERGED_MAX ? count : count / 2;
-    struct record *old = parent->keys[left_slot + 1];
-    struct record *between = tree_node_redistribute(left, right, old, left_count);
+    struct record *old_separator = parent->keys[left_slot + 1];
+    struct record *separator = tree_node_redistribute(left, right, old_separator, left_count);
     if (right->count == 0) {
         tree_node_remove(parent, left_slot + 1);
         lifetime_retire(l, &right->object);
     } else {
         if (left->level == 0) {
-            between = new_separator(l, left, right);
+            separator = new_separator(l, left, right);
         }
-        tree_node_set_key(parent, left_slot + 1, between);
+        tree_node_set_key(parent, left_slot + 1, separator);
     }
+    /* Between inner nodes, the old separator stays in use. Between leaves, nothing refers to it. */
     if (left->level == 0) {
-        lifetime_retire(l, &old->object);
+        lifetime_retire(l, &old_separator->object);
     }
 }
 

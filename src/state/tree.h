@@ -16,8 +16,8 @@ struct record;
 /* A zero-initialized tree is empty. */
 struct tree {
     struct tree_node *root; /* NULL when empty */
-    uint64_t count;
-    uint64_t bytes;
+    uint64_t count;         /* number of records */
+    uint64_t bytes;         /* total size of their keys and values */
     uint64_t charged_bytes; /* see state_charged_bytes() */
     struct state_hash hash;
 };
@@ -40,7 +40,8 @@ struct record *tree_at(const struct tree_path *path);
 /* Returns true if path is past the last record. */
 bool tree_is_end(const struct tree_path *path);
 
-/* The functions below invalidate the path. The caller must retire the records that they return. */
+/* The functions below take a path from tree_find() and, unless noted, invalidate it. The tree takes
+ * ownership of r, and the caller must retire the records that they return. */
 void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, struct record *r);
 /* Replaces a record with another that has the same key. Returns the old record. */
 struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path *path,
