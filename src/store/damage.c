@@ -10,6 +10,7 @@ const struct store_damage *store_damage(const struct store *s)
 
 /* ---- Findings -------------------------------------------------------------------------------- */
 
+/* A transient error, such as a lack of resources, says nothing about the file. */
 static bool is_damage(enum err err)
 {
     return err != ERR_OK && !err_is_transient(err);
@@ -68,6 +69,7 @@ static void rewrite_done(struct executor_job *job)
 
 void store_repair(struct store *s)
 {
+    /* Replacing a file requires a working data directory. */
     if (s->status.failed || store_probe_error(s) != NULL) {
         return;
     }
@@ -76,6 +78,7 @@ void store_repair(struct store *s)
             .job = {.run = rewrite_run, .done = rewrite_done}, .store = s, .running = true};
         executor_submit(s->options.disk, &s->rewrite.job);
     }
+    /* Maintenance now starts a new segment if the active one is among the damaged ones. */
     s->condemned_sequence = s->damaged_sequence;
     store_start_maintenance(s);
 }

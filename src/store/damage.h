@@ -17,8 +17,8 @@
 struct store_damage {
     uint64_t findings;   /* Number of times since startup that a file was marked. */
     struct errmsg cause; /* Description of the last finding. */
-    bool in_vital_files;
-    bool in_snapshot; /* The current snapshot. */
+    bool in_vital_files; /* The identity or the key; see vital_files.h. */
+    bool in_snapshot;    /* The current snapshot. */
     bool in_log;
     /* Index up to which the log must be compacted. 0 until store_repair() has taken effect. */
     uint64_t compact_index;

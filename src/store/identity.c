@@ -20,6 +20,7 @@ void uuid_format(const uint8_t uuid[STORE_UUID_BYTES], char out[UUID_TEXT_BYTES]
     }
 }
 
+/* Returns the value of a lowercase hex digit, or -1. */
 static int digit_value(char c)
 {
     if (c >= '0' && c <= '9') {
@@ -83,12 +84,13 @@ static void format_identity(const struct store_identity *id, struct buffer *text
     buffer_add_format(text, "\n");
 }
 
-/* Decodes hex pairs up to the first non-hex character. */
+/* Decodes hex pairs up to the first non-hex character. Returns the number of bytes. */
 static size_t parse_hex(const char *text, uint8_t *out, size_t size_max)
 {
     size_t size = 0;
     for (; size < size_max; size++) {
         int high = digit_value(text[2 * size]);
+        /* If the first character is the terminator, the second must not be read. */
         int low = high < 0 ? -1 : digit_value(text[2 * size + 1]);
         if (low < 0) {
             break;
@@ -109,18 +111,21 @@ static void parse_hex_line(const char *text, const char *label, struct buffer *o
     }
 }
 
-/* Parses the file. Returns false unless it is in canonical form. */
+/* Parses the file. Returns false unless it is in canonical form. The parsing itself is lenient, so
+ * the result is formatted again and compared with the text. */
 static bool parse_identity(struct buffer *text, struct store_identity *id)
 {
-    int at = 0;
+    _Static_assert(STORE_NAME_BYTES == 64, "the format below limits names to 63 bytes");
+    int at = 0; /* Offset of the UUID. It stays 0 unless all text before the UUID matches. */
     unsigned version;
     const char *from = buffer_text(text);
-    if (sscanf(from,
+    const int converted =
+        sscanf(from,
                FIRST_LINE "%u cluster %16" SCNx64 " \"%63[^\"\n]\" node %16" SCNx64
                           " \"%63[^\"\n]\" storage %n",
-               &version, &id->cluster_id, id->cluster_name, &id->node_id, id->node_name,
-               &at) != 5 ||
-        at == 0 || parse_hex(from + at, id->uuid, sizeof id->uuid) != sizeof id->uuid) {
+               &version, &id->cluster_id, id->cluster_name, &id->node_id, id->node_name, &at);
+    if (converted != 5 || at == 0 ||
+        parse_hex(from + at, id->uuid, sizeof id->uuid) != sizeof id->uuid) {
         return false;
     }
     parse_hex_line(from + at, "\nfounding ", &id->bootstrap);
@@ -150,14 +155,15 @@ enum err identity_read(const struct fs_port *fs, struct store_identity *out, str
     enum err err = vital_file_read(fs, VITAL_IDENTITY, &text, errmsg);
     if (err == ERR_OK) {
         unsigned version;
-        bool known = parse_identity(&text, out);
+        bool is_valid = parse_identity(&text, out);
+        /* A file in another format is never valid, but must not be reported as corrupt. */
         if (sscanf(buffer_text(&text), FIRST_LINE "%u", &version) == 1 &&
             version != FORMAT_VERSION) {
             err = err_format(errmsg, ERR_VERSION,
                              "%s uses format %u, but this version of moonkeeper supports format "
                              "%d; use the version that wrote it",
                              path, version, FORMAT_VERSION);
-        } else if (!known) {
+        } else if (!is_valid) {
             err = err_format(errmsg, ERR_CORRUPT,
                              "cannot parse %s/identity; restore it from a copy", path);
         }

@@ -1,8 +1,15 @@
+/* In-memory index of the log: the offset of each entry, and the terms as runs of entries. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "store/wal.h"
+
+/* Makes the next wal_index_bytes() recompute the size of the older segments. */
+static void invalidate_size_cache(struct wal *w)
+{
+    w->older_than = 0;
+}
 
 void wal_index_add(struct wal *w, uint64_t term, uint64_t offset_bytes)
 {
@@ -25,7 +32,7 @@ void wal_index_add(struct wal *w, uint64_t term, uint64_t offset_bytes)
 void wal_index_truncate(struct wal *w, uint64_t from)
 {
     ASSERT(from > w->base.index);
-    w->older_than = 0;
+    invalidate_size_cache(w);
     for (size_t i = w->segments_count; i-- > 0;) {
         struct wal_segment *s = &w->segments[i];
         if (s->count > 0 && s->first_index + s->count > from) {
@@ -41,25 +48,26 @@ void wal_index_truncate(struct wal *w, uint64_t from)
 void wal_index_base(struct wal *w, struct store_pos base)
 {
     ASSERT(base.index >= w->base.index);
-    w->older_than = 0;
+    invalidate_size_cache(w);
     w->base = base;
-    size_t below = 0;
-    while (below + 1 < w->runs_count && w->runs[below + 1].index <= base.index) {
-        below++;
+    /* Drop the runs before the one that contains the new base. */
+    size_t dropped = 0;
+    while (dropped + 1 < w->runs_count && w->runs[dropped + 1].index <= base.index) {
+        dropped++;
     }
-    for (size_t i = below; i < w->runs_count; i++) {
-        w->runs[i - below] = w->runs[i];
+    for (size_t i = dropped; i < w->runs_count; i++) {
+        w->runs[i - dropped] = w->runs[i];
     }
-    w->runs_count -= below;
+    w->runs_count -= dropped;
     if (w->last.index == base.index) {
-        w->last = base;
+        w->last = base; /* This supplies the term, which a truncation may have left unknown. */
     }
 }
 
 void wal_index_restart(struct wal *w, struct store_pos base)
 {
     ASSERT(base.index > w->base.index);
-    w->older_than = 0;
+    invalidate_size_cache(w);
     for (size_t i = 0; i < w->segments_count; i++) {
         w->segments[i].count = 0;
     }
@@ -74,8 +82,8 @@ static uint64_t live_bytes(const struct wal *w, const struct wal_segment *s)
     if (s->count == 0 || s->first_index + s->count - 1 <= w->base.index) {
         return 0;
     }
-    uint64_t below = s->first_index <= w->base.index ? w->base.index + 1 - s->first_index : 0;
-    return s->end_bytes - s->offsets[below];
+    uint64_t compacted = s->first_index <= w->base.index ? w->base.index + 1 - s->first_index : 0;
+    return s->end_bytes - s->offsets[compacted];
 }
 
 uint64_t wal_index_bytes(struct wal *w)
@@ -96,6 +104,7 @@ uint64_t wal_index_term(const struct wal *w, uint64_t index)
     if (index == w->base.index) {
         return w->base.term;
     }
+    /* Find the first run that begins after the entry. The run before it contains the entry. */
     size_t lo = 0, hi = w->runs_count;
     while (lo < hi) {
         size_t middle = (lo + hi) / 2;

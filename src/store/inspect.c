@@ -29,6 +29,7 @@ static struct wal_position scan_end(struct wal *w)
     return (struct wal_position){.sequence = s->header.sequence, .offset = s->end_bytes};
 }
 
+/* Scans the log from the beginning, and replaces the result of any earlier scan. */
 static void scan_log(struct inspection *i)
 {
     const struct store_options options = {.fs = i->fs};
@@ -42,8 +43,8 @@ static void scan_log(struct inspection *i)
     segment_name(torn.sequence, found->torn_file);
 }
 
-/* Concurrent writes and removals can resemble corruption. Rescan, because real corruption stays at
- * the same position. */
+/* Scans the log of a running node, whose writes and removals can resemble corruption. Real
+ * corruption does not move, so it is reported only if two scans in a row stop at the same place. */
 static void scan_live_log(struct inspection *i)
 {
     enum { ATTEMPTS = 50 };
@@ -161,6 +162,7 @@ enum err inspect_entries(const struct inspection *i, uint64_t lo, uint64_t hi,
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
 
+/* The snapshot files in a directory, each identified by its last entry. */
 struct names {
     struct store_pos *last;
     size_t count;

@@ -21,7 +21,8 @@ static enum err take_lock(struct store *s, struct errmsg *errmsg)
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot lock the data directory %s (check write permission): %s",
                    fs->v->path(fs->ctx), err_message(err));
-        if (fs->v->check_writable != NULL) { /* If it fails too, its message has the cause. */
+        /* If this check fails too, it replaces the message with one that names the cause. */
+        if (fs->v->check_writable != NULL) {
             (void)fs->v->check_writable(fs->ctx, "", errmsg);
         }
     }
@@ -48,6 +49,8 @@ static enum err init_directory(struct store *s, struct store_recovered *recovere
         return err_format(errmsg, err, "cannot initialize the data directory %s: %s",
                           fs->v->path(fs->ctx), err_message(err));
     }
+    /* The identity is written last, so an interrupted initialization may have left an empty log,
+     * which is discarded. Any record or snapshot means that the identity has been lost. */
     bool used;
     err = snapshots_exist(s, &used, errmsg);
     if (err == ERR_OK && !used) {
@@ -75,6 +78,7 @@ static void report_identity(const struct store *s)
     }
 }
 
+/* Passes the entries after the base to options.entry, if it is set. */
 static enum err replay_entries(const struct store *s, struct errmsg *errmsg)
 {
     enum { READ_BYTES_MAX = 1 << 20 };
@@ -115,6 +119,8 @@ static enum err recover_files(struct store *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* Recovers or initializes the directory. Then passes the identity, the snapshot and the entries to
+ * the callbacks in the options, in that order. */
 static enum err recover(struct store *s, struct store_recovered *recovered, struct errmsg *errmsg)
 {
     enum err err = identity_check(&s->options, &s->identity, errmsg);
@@ -123,7 +129,9 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
     } else if (err == ERR_OK) {
         err = recover_files(s, errmsg);
     }
-    if (err == ERR_OK) { /* Otherwise, the first vote or entry would wait for this sync. */
+    /* The first write would mark the segment too, but a vote or entry would then wait for that
+     * additional sync. */
+    if (err == ERR_OK) {
         err = wal_mark_segment(&s->wal, errmsg);
     }
     recovered->term = s->wal.term;
@@ -145,7 +153,7 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
 }
 
 /* Reserves space for term and vote updates. If the space is not available, the node starts but does
- * not accept entries. */
+ * not accept entries. Also fills in the initial status. */
 static enum err reserve_space(struct store *s, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;

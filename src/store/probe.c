@@ -3,6 +3,7 @@
 #include "base/assert.h"
 #include "store/store_internal.h"
 
+/* Checks that the data directory, whose name is "", and its subdirectories are writable. */
 static enum err check_paths(struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
@@ -25,7 +26,8 @@ void store_detect_lost_directory(struct store *s, struct store_job_outcome *outc
         outcome->err == ERR_NOT_FOUND && check_paths(s, &outcome->errmsg) == ERR_NOT_FOUND;
 }
 
-/* An outdated watermark is still true, so a failed write or sync loses nothing and is not fatal. */
+/* Records the end of the log and a committed entry in the watermark. An outdated watermark is still
+ * true, so a failed write or sync loses nothing and is not fatal. */
 static void advance_watermark(struct executor_job *job)
 {
     struct probe_job *p = (struct probe_job *)job;
@@ -39,7 +41,8 @@ static void advance_watermark(struct executor_job *job)
         wal_save_watermark(w, p->syncs ? WATERMARK_SYNCED : WATERMARK_UNSYNCED, &p->outcome.errmsg);
 }
 
-/* Without the lock file, a second process could open the store. */
+/* Recreates and locks the lock file if it has been deleted, because a second process could
+ * otherwise open the store. If the file still exists, the exclusive open fails. */
 static void restore_lock_file(struct store *s)
 {
     const struct fs_port *fs = s->options.fs;
@@ -51,7 +54,9 @@ static void restore_lock_file(struct store *s)
     }
 }
 
-/* The next scrub may be hours away, and a restart before it would find nothing to salvage. */
+/* Checks that the current snapshot still exists and has its full size. While the node runs, it can
+ * replace the file from memory. The next scrub may be hours away, and a restart before it would
+ * find nothing to salvage. */
 static enum err check_snapshot(struct probe_job *p)
 {
     const struct fs_port *fs = p->store->options.fs;
@@ -97,6 +102,7 @@ static void probe_done(struct executor_job *job)
     p->store->status.capacity_bytes = p->capacity_bytes;
     p->store->status.free_inodes = p->free_inodes;
     damage_on_segment_read(p->store, p->sequence, p->segment_err, &p->segment_errmsg);
+    /* The result is obsolete if the snapshot has been replaced since the probe started. */
     if (p->snapshot.generation == p->store->snapshots.generation) {
         damage_on_snapshot_read(p->store, store_snapshot(p->store), p->snapshot.err,
                                 &p->snapshot.errmsg);
@@ -119,6 +125,7 @@ void store_probe(struct store *s, struct store_commit commit)
     p->snapshot.last = store_snapshot(s)->last;
     p->snapshot.bytes = store_snapshot(s)->bytes;
     p->snapshot.generation = s->snapshots.generation;
+    /* The watermark is synced only if the log is idle, so that no write waits for that sync. */
     p->syncs = p->batches == s->status.batches && s->status.queued_writes == 0;
     p->batches = s->status.batches;
     executor_submit(s->options.disk, &p->job);

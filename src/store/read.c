@@ -1,3 +1,5 @@
+/* Reads and verifies the log. When reading, `at` is the position of an entry in its segment's
+ * offsets. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -58,8 +60,9 @@ static uint32_t count_entries_to_read(const struct wal_segment *s, size_t at, ui
     return (uint32_t)count;
 }
 
-/* Computes the read size. For a single entry, reads its header first, because truncated records may
- * follow it. */
+/* Computes how many bytes to read. The range can include the records of entries that were later
+ * truncated. For several entries, count_entries_to_read() has limited its size. A single entry has
+ * no such limit, so its exact size is taken from its header. */
 static enum err compute_read_size(const struct wal *w, const struct wal_segment *s,
                                   struct fs_file *file, const char *name, size_t at, uint32_t count,
                                   uint64_t *bytes, struct errmsg *errmsg)
@@ -90,9 +93,10 @@ static enum err extract_entries(const struct wal *w, const struct wal_segment *s
         uint64_t offset = s->offsets[at + i] - s->offsets[at];
         uint64_t body = offset + RECORD_HEADER_BYTES;
         struct segment_record r;
-        if (body > block->size || !record_decode(s->header.salt, block->data + offset, &r) ||
-            r.kind != RECORD_ENTRY || r.index != s->first_index + at + i ||
-            r.body_bytes > block->size - body ||
+        const bool has_expected_header =
+            body <= block->size && record_decode(s->header.salt, block->data + offset, &r) &&
+            r.kind == RECORD_ENTRY && r.index == s->first_index + at + i;
+        if (!has_expected_header || r.body_bytes > block->size - body ||
             !record_body_matches(s->header.salt, &r, block->data + body)) {
             return corruption_error(w, name, s->offsets[at + i], errmsg);
         }
@@ -172,11 +176,14 @@ static enum err open_segment(const struct wal *w, const struct wal_segment *s, c
         return err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", w->fs->v->path(w->fs->ctx),
                           name);
     }
-    window->file_bytes = s->end_bytes; /* The pages that later writes will fill must stay cached. */
+    /* An uncached read evicts the pages that it covers. Those that later writes will fill must stay
+     * cached, so the window ends with the records. */
+    window->file_bytes = s->end_bytes;
     return ERR_OK;
 }
 
-/* Verifies the segment header or the record at *at, and advances *at if it is valid. */
+/* Verifies the record at the byte offset *at, or the segment header if *at is 0. Advances *at if it
+ * is valid. */
 static enum err verify_next(const struct wal_segment *s, struct file_window *window, uint64_t *at,
                             bool *valid)
 {

@@ -42,7 +42,7 @@ static bool apply_record(struct wal *w, const struct segment_record *r, uint64_t
             return false;
         }
         w->term = r->term;
-        w->vote = r->index;
+        w->vote = r->index; /* This kind of record stores the vote in the index field. */
         return true;
     case RECORD_TRUNCATE:
         if (r->index <= w->base.index || r->index > w->last.index + 1) {
@@ -73,10 +73,16 @@ static bool apply_record(struct wal *w, const struct segment_record *r, uint64_t
 
 /* Segment scan state. */
 struct scan {
-    uint64_t at;
-    bool in_batch;          /* the batch w->batch is not complete */
+    uint64_t at;   /* Offset of the next record; after the scan, the end of the valid records. */
+    bool in_batch; /* the batch w->batch is not complete */
     uint64_t last_batch_at; /* Offset of the last batch, which may not have been synced. */
 };
+
+/* Returns the batch number of the next record, unless that is a start marker. */
+static uint64_t expected_batch(const struct wal *w, const struct scan *scan)
+{
+    return scan->in_batch ? w->batch : w->batch + 1;
+}
 
 static bool in_sequence(const struct wal *w, const struct scan *scan,
                         const struct segment_record *r)
@@ -84,9 +90,11 @@ static bool in_sequence(const struct wal *w, const struct scan *scan,
     if (r->kind == RECORD_START) {
         return r->batch == w->batch + START_AHEAD && r->ends_batch;
     }
-    return r->batch == (scan->in_batch ? w->batch : w->batch + 1);
+    return r->batch == expected_batch(w, scan);
 }
 
+/* Applies the records of the active segment, and sets its end_bytes. Stops without an error at the
+ * offset `limit`, or at the first record that is invalid or out of sequence. */
 static enum err scan_records(struct wal *w, struct file_window *window, uint64_t limit,
                              struct scan *scan, struct errmsg *errmsg)
 {
@@ -121,7 +129,8 @@ static enum err scan_records(struct wal *w, struct file_window *window, uint64_t
 }
 
 /* Searches past the end of the scan for valid record headers. Sets *batch to the highest batch
- * number found, or 0, and *where to its offset. */
+ * number found, or 0, and *where to its offset. Batches before w->batch are ignored, because they
+ * are remnants of torn writes that an earlier recovery has discarded. */
 static enum err find_later_batch(const struct wal *w, struct file_window *window,
                                  const struct scan *scan, uint64_t salt, uint64_t *batch,
                                  uint64_t *where)
@@ -219,7 +228,8 @@ static enum err check_owner(const struct wal *w, const struct segment_header *he
                       w->fs->v->path(w->fs->ctx), name);
 }
 
-/* Checks that a segment continues the log recovered so far. */
+/* Checks that a segment continues the log recovered so far. Also sets the term of the last entry if
+ * it is unknown. */
 static enum err check_chain(struct wal *w, const struct segment_header *header,
                             struct errmsg *errmsg)
 {
@@ -244,6 +254,8 @@ static enum err check_chain(struct wal *w, const struct segment_header *header,
     return ERR_OK;
 }
 
+/* Makes a segment the active one. The header of the first segment supplies the initial state of the
+ * log. */
 static void add_segment(struct wal *w, const struct segment_header *header, uint64_t file_bytes)
 {
     if (w->segments_count == 0) {
@@ -263,7 +275,7 @@ static void add_segment(struct wal *w, const struct segment_header *header, uint
     w->batch = header->first_batch - 1;
 }
 
-/* Recovers a segment that has a successor. */
+/* Recovers a segment that has a successor, whose header supplies end_bytes. */
 static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
@@ -299,17 +311,19 @@ static enum err rewrite(struct wal *w, struct file_window *window, uint64_t at,
  * rewritten and synced.
  *
  * A start marker with an unused batch number then invalidates the rest of any torn batch. Like any
- * batch, the marker implies that earlier data is durable, so it must follow the sync. */
+ * batch, the marker implies that earlier data is durable, so it must follow the sync.
+ *
+ * On success, the window's file passes to w as the file of the active segment. */
 static enum err make_durable(struct wal *w, struct file_window *window, const struct scan *scan,
                              struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
-    uint8_t mark[RECORD_HEADER_BYTES];
+    uint8_t marker[RECORD_HEADER_BYTES];
     struct segment_record r = {
         .kind = RECORD_START, .batch = w->batch + START_AHEAD, .ends_batch = true};
-    record_encode(s->header.salt, &r, (struct bytes){0}, mark);
+    record_encode(s->header.salt, &r, (struct bytes){0}, marker);
     uint64_t size = scan->at - scan->last_batch_at;
     const uint8_t *data = NULL;
     enum err err = window_peek(window, scan->last_batch_at, size, &data);
@@ -319,9 +333,9 @@ static enum err make_durable(struct wal *w, struct file_window *window, const st
     err = rewrite(w, window, scan->last_batch_at, bytes_of(data, (size_t)size));
     /* If the marker does not fit, no other record can fit either. The next segment's header will
      * record the end offset. */
-    if (err == ERR_OK && window->file_bytes - scan->at >= sizeof mark) {
-        err = rewrite(w, window, scan->at, bytes_of(mark, sizeof mark));
-        s->end_bytes += sizeof mark;
+    if (err == ERR_OK && window->file_bytes - scan->at >= sizeof marker) {
+        err = rewrite(w, window, scan->at, bytes_of(marker, sizeof marker));
+        s->end_bytes += sizeof marker;
     }
     if (err == ERR_OK) {
         err = w->fs->v->sync_dir(w->fs->ctx, "wal");
@@ -386,22 +400,24 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
     segment_name(s->header.sequence, name);
     struct file_window window;
     struct scan scan;
-    uint64_t later = 0, where = 0;
+    uint64_t later_batch = 0, later_at = 0;
     enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &window, errmsg);
     if (err == ERR_OK) {
         err = scan_records(w, &window, window.file_bytes, &scan, errmsg);
     }
     if (err == ERR_OK) {
-        err = find_later_batch(w, &window, &scan, s->header.salt, &later, &where);
+        err = find_later_batch(w, &window, &scan, s->header.salt, &later_batch, &later_at);
         if (err != ERR_OK) {
             read_error(w, err, name, errmsg);
         }
     }
-    if (err == ERR_OK && later > (scan.in_batch ? w->batch : w->batch + 1)) {
+    /* Remnants of the expected batch mean a torn write. Any batch after it was written only once
+     * the expected one had been synced. */
+    if (err == ERR_OK && later_batch > expected_batch(w, &scan)) {
         err = err_format(errmsg, ERR_CORRUPT,
                          "%s/%s is corrupt at byte %" PRIu64 ": a later batch at byte %" PRIu64
                          " rules out a torn write",
-                         w->fs->v->path(w->fs->ctx), name, scan.at, where);
+                         w->fs->v->path(w->fs->ctx), name, scan.at, later_at);
     }
     if (err == ERR_OK) {
         err = check_first(w, errmsg);
@@ -409,14 +425,15 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
     if (err == ERR_OK) {
         err = check_watermark(w, mark, errmsg);
     }
+    const bool is_torn = err == ERR_OK && (scan.in_batch || later_batch > 0);
     if (err == ERR_OK && torn != NULL) {
-        torn->found = scan.in_batch || later > 0;
+        torn->found = is_torn;
         torn->sequence = s->header.sequence;
         torn->offset = scan.at;
         window_close(&window);
         return ERR_OK;
     }
-    if (err == ERR_OK && (scan.in_batch || later > 0)) {
+    if (is_torn) {
         log_warn(w->log, "truncated torn write at end of log", log_text("file", name),
                  log_u64("offset", scan.at), log_u64("last_index", w->last.index));
     }
@@ -434,7 +451,7 @@ struct listing {
     size_t segments_count;
     uint64_t *spares;
     size_t spares_count;
-    char unknown[256];
+    char unknown[256]; /* Name of a file that does not belong here, or empty. */
 };
 
 static void list_name(void *arg, const char *name)
@@ -450,7 +467,7 @@ static void list_name(void *arg, const char *name)
         l->spares = alloc_resize(l->spares, l->spares_count + 1, sizeof *l->spares);
         l->spares[l->spares_count++] = number;
         break;
-    case NAME_CORRUPT:
+    case NAME_CORRUPT: /* Preserved for inspection, and not part of the log. */
         break;
     case NAME_UNKNOWN:
         snprintf(l->unknown, sizeof l->unknown, "%s", name);
@@ -482,6 +499,8 @@ static enum err list_wal_dir(const struct wal *w, struct listing *l, struct errm
     return ERR_OK;
 }
 
+/* Recovers the listed segments in order. A segment's end is recorded by its successor, so the loop
+ * reads one header ahead. For `torn`, see recover_last(). */
 static enum err recover_segments(struct wal *w, const struct listing *l,
                                  const struct watermark *mark, struct wal_torn *torn,
                                  struct errmsg *errmsg)
@@ -503,9 +522,10 @@ static enum err recover_segments(struct wal *w, const struct listing *l,
             return recover_last(w, mark, torn, errmsg);
         }
         err = read_header(w, l->segments[i + 1], &next, &next_bytes, errmsg);
+        /* If the successor is missing, check_chain() reports that in the next iteration. */
         if (err == ERR_OK && next.sequence == header.sequence + 1) {
             err = recover_sealed(w, next.previous_end_bytes, errmsg);
-        } /* check_chain() reports a gap. */
+        }
     }
     return err;
 }
@@ -554,6 +574,7 @@ enum err wal_recover(struct wal *w, struct errmsg *errmsg)
 
 enum err wal_create(struct wal *w, struct errmsg *errmsg)
 {
+    /* Maintenance prepares the spare that becomes the first segment. */
     bool more = true;
     enum err err = ERR_OK;
     while (err == ERR_OK && more) {
@@ -565,6 +586,7 @@ enum err wal_create(struct wal *w, struct errmsg *errmsg)
     return wal_rotate(w, 0, errmsg);
 }
 
+/* Sets *found if there is a valid record header anywhere in the segment. */
 static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
