@@ -212,7 +212,7 @@ enum err store_open(const struct store_options *options, struct store **out,
     if (s->identity.cluster_id != 0) {
         store_load_vital_files(s);
     }
-    s->compacted = recovered->base.index;
+    s->queued_base_index = recovered->base.index;
     log_info(s->options.log, "store opened", log_bool("fresh", recovered->fresh),
              log_u64("term", recovered->term), log_u64("base", recovered->base.index),
              log_u64("last", recovered->last.index));

@@ -17,6 +17,7 @@ struct store_pos salvage_last(const struct salvage *s)
                               .term = s->entries[s->count - 1].term};
 }
 
+/* Drops the entries with the index `from` and above. */
 static void drop_entries(struct salvage *s, uint64_t from)
 {
     while (s->count > 0 && s->snapshot.index + s->count >= from) {
@@ -37,29 +38,33 @@ struct scan {
     const struct fs_port *fs;
     const uint8_t *uuid;
     struct watermark mark;
-    struct salvage *found;
+    struct salvage *found; /* The result so far. */
     /* End of the original log just before the next record, or {0, 0} if damage has hidden it. */
     struct store_pos end;
-    enum err err;
+    enum err err; /* The first error, after which the remaining segments are skipped. */
     struct errmsg *errmsg;
 };
 
+/* Returns true if the original log is known to have ended, at this point of the replay, with the
+ * last entry that has been salvaged. */
 static bool is_in_step(const struct scan *scan)
 {
     const struct store_pos last = salvage_last(scan->found);
     return scan->end.index == last.index && scan->end.term == last.term;
 }
 
-/* Damage can hide that the previous entries were replaced, so a consecutive index proves nothing. */
+/* Returns true if the entry r is the successor of the last salvaged entry. A consecutive index does
+ * not prove that, because damage can hide that the previous entries were replaced. */
 static bool continues_log(const struct scan *scan, const struct segment_record *r)
 {
     const struct store_pos last = salvage_last(scan->found);
     if (r->index != last.index + 1 || r->term < last.term) {
         return false;
     }
-    /* A snapshot is committed, so it is presumed to match a predecessor that is hidden. */
+    /* If the record of the predecessor is lost, the predecessor is presumed to be the last entry of
+     * the snapshot, because that entry is committed. */
     const bool follows_snapshot = scan->found->count == 0 && scan->end.index != last.index;
-    /* A leader never replaces its own entries (§5.3). */
+    /* A leader never replaces its own entries (§5.3), so an equal term is sufficient. */
     return follows_snapshot || r->term == last.term || is_in_step(scan);
 }
 
@@ -115,7 +120,9 @@ static void replay_segment(struct scan *scan, struct bytes file, uint64_t salt)
             at += RECORD_ALIGNMENT;
             continue;
         }
-        if (at - valid_end >= 2 * record_bytes(0)) { /* Room for a truncation and an entry. */
+        /* If the skipped bytes have room for a truncation and an entry, the end of the log may have
+         * been replaced there. */
+        if (at - valid_end >= 2 * record_bytes(0)) {
             scan->end = (struct store_pos){0};
         }
         replay_record(scan, &r, bytes_of(body, r.body_bytes));
@@ -161,7 +168,9 @@ static bool read_header(const struct scan *scan, uint64_t sequence, struct segme
     return is_valid;
 }
 
-/* Returns the header of a segment. If it is damaged, returns only the salt, which is recorded twice. */
+/* Returns the header of a segment. If it is damaged, returns only the salt, which the header of the
+ * next segment repeats. Without that header, the watermark's salt is tried, which is correct for
+ * the newest segment. The salt is 0 if it is unknown. */
 static struct segment_header find_header(const struct scan *scan, uint64_t sequence)
 {
     struct segment_header header;
@@ -172,6 +181,8 @@ static struct segment_header find_header(const struct scan *scan, uint64_t seque
     return (struct segment_header){.salt = has_successor ? header.previous_salt : scan->mark.salt};
 }
 
+/* Replays a file of the directory wal if it is a segment. The files are listed in ascending
+ * order. */
 static void scan_segment(void *arg, const char *name)
 {
     struct scan *scan = arg;
@@ -190,7 +201,9 @@ static void scan_segment(void *arg, const char *name)
     if (scan->err != ERR_OK) {
         err_format(scan->errmsg, scan->err, "cannot open %s/wal/%s; check its permissions",
                    scan->fs->v->path(scan->fs->ctx), name);
-    } else if (header.salt != 0) { /* A client could forge records with the salt 0. */
+    } else if (header.salt != 0) {
+        /* An unknown salt is not tried as 0, because a client could have stored data that looks
+         * like records with that salt. */
         replay_segment(scan, buffer_bytes(&file), header.salt);
     }
     buffer_close(&file);
@@ -210,6 +223,7 @@ enum err salvage_read(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BY
     out->reached_index = max_u64(out->reached_index, scan.mark.last_index);
     out->committed = scan.mark.committed;
     out->term = max_u64(out->term, out->committed.term);
+    /* A committed entry has replaced any other at its index, even if its own record is lost. */
     drop_conflicting_entries(out, out->committed);
     return scan.err;
 }
@@ -222,6 +236,8 @@ static enum err write_log(const struct salvage *s, struct wal *w, struct errmsg 
     w->term = s->term;
     w->committed = s->committed; /* A repeated salvage must drop the same entries. */
     w->base = w->last = s->snapshot;
+    /* A write cannot span segments, so each entry is a separate write. The extra element avoids an
+     * empty allocation. */
     struct wal_write *writes = alloc_zeroed(s->count + 1, sizeof *writes);
     for (size_t i = 0; i < s->count; i++) {
         writes[i].content = (struct store_write){
@@ -236,13 +252,18 @@ static enum err write_log(const struct salvage *s, struct wal *w, struct errmsg 
     return err;
 }
 
-/* Pairs of an old and a new name. */
+struct rename {
+    char from[SNAPSHOT_NAME_BYTES], to[SNAPSHOT_NAME_BYTES];
+};
+
+/* The files of one directory that are to be set aside. */
 struct renames {
     const struct salvage *salvage;
-    char (*names)[2][SNAPSHOT_NAME_BYTES];
+    struct rename *names;
     size_t count, capacity;
 };
 
+/* Selects a segment of the old log, or a snapshot that is newer than the one that was salvaged. */
 static void select_replaced_file(void *arg, const char *name)
 {
     struct renames *r = arg;
@@ -250,22 +271,23 @@ static void select_replaced_file(void *arg, const char *name)
     struct store_pos last;
     ARRAY_MAKE_ROOM(r->names, r->count, r->capacity, 16);
     if (segment_name_parse(name, &sequence) == NAME_SEGMENT && sequence <= r->salvage->sequence) {
-        segment_name(sequence, r->names[r->count][0]);
-        segment_corrupt_name(sequence, r->names[r->count++][1]);
+        segment_name(sequence, r->names[r->count].from);
+        segment_corrupt_name(sequence, r->names[r->count++].to);
     } else if (snapshot_name_parse(name, &last) == SNAPSHOT_NAME &&
                last.index > r->salvage->snapshot.index) {
-        snapshot_name(last, r->names[r->count][0]);
-        snapshot_corrupt_name(last, r->names[r->count++][1]);
+        snapshot_name(last, r->names[r->count].from);
+        snapshot_corrupt_name(last, r->names[r->count++].to);
     }
 }
 
+/* Durably gives the suffix ".corrupt" to the replaced files in dir. */
 static enum err set_aside(const struct salvage *s, const struct fs_port *fs, const char *dir,
                           struct errmsg *errmsg)
 {
     struct renames r = {.salvage = s};
     enum err err = fs->v->list(fs->ctx, dir, select_replaced_file, &r);
     for (size_t i = 0; err == ERR_OK && i < r.count; i++) {
-        err = fs->v->rename(fs->ctx, r.names[i][0], r.names[i][1]);
+        err = fs->v->rename(fs->ctx, r.names[i].from, r.names[i].to);
     }
     free(r.names);
     if (err == ERR_OK) {

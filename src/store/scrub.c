@@ -6,6 +6,7 @@
 
 /* ---- Disk thread ----------------------------------------------------------------------------- */
 
+/* Performs the first step of a scrub, which also determines the range of segments to verify. */
 static void scrub_vital_files(struct scrub_job *j)
 {
     struct store *s = j->store;
@@ -16,6 +17,7 @@ static void scrub_vital_files(struct scrub_job *j)
     j->cursor = (struct wal_cursor){0};
 }
 
+/* Verifies the next block of the snapshot. The first call opens the file. */
 static void scrub_snapshot(struct scrub_job *j)
 {
     struct snapshot_reader *r = &j->reader;
@@ -69,6 +71,7 @@ static bool advance(struct scrub_job *j)
         return false;
     case SCRUB_SNAPSHOT:
         if (j->generation != s->snapshots.generation) {
+            /* The snapshot has been replaced, so the result no longer matters. */
             j->phase = SCRUB_LOG;
         } else if (leaves_file) {
             damage_on_snapshot_read(s, store_snapshot(s), j->err, &j->errmsg);
@@ -80,6 +83,7 @@ static bool advance(struct scrub_job *j)
         if (leaves_file) {
             j->cursor = (struct wal_cursor){.sequence = j->cursor.sequence + 1};
         }
+        /* After the last segment, the job is ready for the next scrub. */
         j->phase = j->cursor.sequence > j->last_sequence ? SCRUB_VITAL_FILES : SCRUB_LOG;
         break;
     }

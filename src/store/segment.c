@@ -15,10 +15,12 @@ enum {
     HEADER_VERSION_AT = sizeof magic,
     HEADER_CHECK_AT = 8,
     HEADER_FIELDS_AT = 16,
+    /* The fields are the UUID and 11 integers. */
     HEADER_END = HEADER_FIELDS_AT + STORE_UUID_BYTES + 11 * 8,
 };
 
-enum { RECORD_ENDS_BATCH = 1 };
+enum { RECORD_ENDS_BATCH = 1 }; /* The only flag of a record. */
+enum { NAME_DIGITS = 16 };
 
 void segment_header_encode(const struct segment_header *h, uint8_t out[SEGMENT_HEADER_BYTES])
 {
@@ -52,7 +54,8 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
     get_u64(in + HEADER_CHECK_AT, &check);
     bool valid = check == XXH3_64bits(in + HEADER_FIELDS_AT, HEADER_END - HEADER_FIELDS_AT);
     if (in[HEADER_VERSION_AT] != FORMAT_VERSION) {
-        /* A valid checksum implies a corrupt version byte, and no format has the version 0. */
+        /* The checksum does not cover the version byte. If it is valid for this layout, that byte
+         * is presumed to be corrupt. No format has the version 0. */
         return valid || in[HEADER_VERSION_AT] == 0 ? ERR_CORRUPT : ERR_VERSION;
     }
     if (!valid) {
@@ -146,10 +149,11 @@ void segment_corrupt_name(uint64_t sequence, char out[SEGMENT_NAME_BYTES])
     snprintf(out, SEGMENT_NAME_BYTES, "wal/%016" PRIx64 ".corrupt", sequence);
 }
 
+/* Parses the NAME_DIGITS lowercase hexadecimal digits at the start of text. */
 static bool parse_hex(const char *text, uint64_t *number)
 {
     *number = 0;
-    for (int i = 0; i < 16; i++) {
+    for (int i = 0; i < NAME_DIGITS; i++) {
         static const char digits[] = "0123456789abcdef";
         const char *digit = text[i] != 0 ? strchr(digits, text[i]) : NULL;
         if (digit == NULL) {
@@ -165,11 +169,11 @@ enum segment_name_kind segment_name_parse(const char *name, uint64_t *number)
     if (!parse_hex(name, number)) {
         return NAME_UNKNOWN;
     }
-    if (strcmp(name + 16, ".log") == 0) {
+    if (strcmp(name + NAME_DIGITS, ".log") == 0) {
         return NAME_SEGMENT;
     }
-    if (strcmp(name + 16, ".corrupt") == 0) {
+    if (strcmp(name + NAME_DIGITS, ".corrupt") == 0) {
         return NAME_CORRUPT;
     }
-    return strcmp(name + 16, ".spare") == 0 ? NAME_SPARE : NAME_UNKNOWN;
+    return strcmp(name + NAME_DIGITS, ".spare") == 0 ? NAME_SPARE : NAME_UNKNOWN;
 }

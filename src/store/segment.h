@@ -33,8 +33,8 @@ struct segment_header {
     uint64_t first_batch;        /* First batch number in this segment. */
     uint64_t term;
     uint64_t vote;
-    struct store_pos last;
-    struct store_pos base;
+    struct store_pos last; /* Last entry, or base if there is none. */
+    struct store_pos base; /* Last compacted entry, or {0, 0}. */
 };
 
 void segment_header_encode(const struct segment_header *h, uint8_t out[SEGMENT_HEADER_BYTES]);
@@ -52,7 +52,7 @@ enum record_kind {
 };
 
 struct segment_record {
-    uint64_t batch;
+    uint64_t batch; /* Number of the batch, the unit that is written and synced together. */
     uint64_t index;
     uint64_t term;
     uint64_t body_check;

@@ -15,6 +15,7 @@ static void format_checksum_line(struct bytes text, char out[CHECK_LINE_BYTES + 
              (uint64_t)XXH3_64bits(text.data, text.size));
 }
 
+/* Creates a file with this content and syncs it. */
 static enum err write_new(const struct fs_port *fs, const char *name, struct bytes content)
 {
     /* Do not reuse a leftover file, because its contents are undefined after a failed sync. */
@@ -65,6 +66,7 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
     return small_file_replace_plain(fs, name, buffer_bytes(text), errmsg);
 }
 
+/* Reads a whole file into an empty buffer. A file that is too large counts as corrupt. */
 static enum err read_content(const struct fs_port *fs, const char *name, struct buffer *text)
 {
     struct fs_file *file;
@@ -78,17 +80,29 @@ static enum err read_content(const struct fs_port *fs, const char *name, struct 
         err = ERR_CORRUPT;
     }
     if (err == ERR_OK) {
-        uint8_t *to = buffer_reserve(text, (size_t)size + 1);
+        uint8_t *to = buffer_reserve(text, (size_t)size + 1); /* With room for a NUL. */
         err = fs->v->read(file, 0, to, (size_t)size, &text->size);
     }
     fs->v->close(file);
     return err;
 }
 
+/* Returns true if the file is text without NUL bytes, followed by its checksum line. */
+static bool is_intact(struct bytes file)
+{
+    if (file.size < CHECK_LINE_BYTES) {
+        return false;
+    }
+    char line[CHECK_LINE_BYTES + 1];
+    const size_t size = file.size - CHECK_LINE_BYTES;
+    format_checksum_line(bytes_of(file.data, size), line);
+    return memcmp(file.data + size, line, CHECK_LINE_BYTES) == 0 &&
+           memchr(file.data, 0, size) == NULL;
+}
+
 enum err small_file_read(const struct fs_port *fs, const char *name, struct buffer *text,
                          struct errmsg *errmsg)
 {
-    char line[CHECK_LINE_BYTES + 1];
     enum err err = read_content(fs, name, text);
     if (err == ERR_NOT_FOUND) {
         return err;
@@ -97,15 +111,10 @@ enum err small_file_read(const struct fs_port *fs, const char *name, struct buff
         return err_format(errmsg, err, "cannot read %s/%s; check the disk", fs->v->path(fs->ctx),
                           name);
     }
-    if (err == ERR_OK && text->size >= CHECK_LINE_BYTES) {
-        size_t size = text->size - CHECK_LINE_BYTES;
-        format_checksum_line(bytes_of(text->data, size), line);
-        if (memcmp(text->data + size, line, CHECK_LINE_BYTES) == 0 &&
-            memchr(text->data, 0, size) == NULL) {
-            text->size = size;
-            buffer_text(text);
-            return ERR_OK;
-        }
+    if (err == ERR_OK && is_intact(buffer_bytes(text))) {
+        text->size -= CHECK_LINE_BYTES;
+        buffer_text(text); /* Adds the terminating NUL. */
+        return ERR_OK;
     }
     return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt or was edited", fs->v->path(fs->ctx),
                       name);

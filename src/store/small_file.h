@@ -16,8 +16,9 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
 enum err small_file_replace_plain(const struct fs_port *fs, const char *name, struct bytes content,
                                   struct errmsg *errmsg);
 
-/* Reads and verifies a file, removing the checksum line. The caller must close text, even on
- * failure. Errors: ERR_NOT_FOUND (errmsg is not set), ERR_CORRUPT, ERR_IO. */
+/* Reads and verifies a file, and replaces the checksum line with a terminating NUL. text must be
+ * empty, and the caller must close it even on failure. Errors: ERR_NOT_FOUND (errmsg is not set),
+ * ERR_CORRUPT, ERR_IO. */
 enum err small_file_read(const struct fs_port *fs, const char *name, struct buffer *text,
                          struct errmsg *errmsg);
 

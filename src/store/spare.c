@@ -96,6 +96,7 @@ static enum err zero_next_chunk(struct wal *w, struct wal_spare *spare, struct e
 
 /* ---- Rotation -------------------------------------------------------------------------------- */
 
+/* Fills in the header of the next segment from the current state of the log. */
 static void fill_header(struct wal *w, struct segment_header *header)
 {
     *header = (struct segment_header){.sequence = w->first_sequence,
@@ -105,6 +106,7 @@ static void fill_header(struct wal *w, struct segment_header *header)
                                       .last = w->last,
                                       .base = w->base};
     memcpy(header->uuid, w->uuid, STORE_UUID_BYTES);
+    /* The salt 0 is reserved to mean that a salt is absent or unknown. */
     do {
         header->salt = entropy_u64(w->entropy);
     } while (header->salt == 0);
@@ -116,7 +118,8 @@ static void fill_header(struct wal *w, struct segment_header *header)
     }
 }
 
-/* Writes the header to a spare and renames it to a segment. */
+/* Writes the header to a spare and durably renames it to a segment. On success, *file is open. A
+ * failed sync is reported as ERR_IO, whatever its cause, so that it is never retried. */
 static enum err activate_spare(struct wal *w, const char *name, const struct segment_header *header,
                                struct fs_file **file)
 {
@@ -145,6 +148,7 @@ static enum err activate_spare(struct wal *w, const char *name, const struct seg
     return err;
 }
 
+/* Makes a new segment the active one, and takes ownership of its file. */
 static void add_segment(struct wal *w, const struct segment_header *header, struct fs_file *file,
                         uint64_t size_bytes)
 {
@@ -159,6 +163,7 @@ static void add_segment(struct wal *w, const struct segment_header *header, stru
 
 enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg)
 {
+    /* A write is never split, so one that exceeds a segment gets a larger file of its own. */
     uint64_t size = SEGMENT_HEADER_BYTES + bytes;
     bool fits = size <= w->segment_bytes;
     bool use_spare = fits && w->spares_count > 0;
@@ -207,6 +212,7 @@ static enum err retire_oldest(struct wal *w, struct errmsg *errmsg)
     struct wal_segment *oldest = &w->segments[0];
     char name[SEGMENT_NAME_BYTES], new_name[SEGMENT_NAME_BYTES];
     segment_name(oldest->header.sequence, name);
+    /* Only a file of the standard size that is not suspected of damage can serve as a spare. */
     bool keep = oldest->size_bytes == w->segment_bytes && w->spares_count < WAL_SPARES_MAX &&
                 oldest->header.sequence > w->condemned_sequence;
     enum err err;
@@ -228,6 +234,7 @@ static enum err retire_oldest(struct wal *w, struct errmsg *errmsg)
                           w->fs->v->path(w->fs->ctx), name);
     }
     if (keep) {
+        /* The file has been in use, so it is not zero-filled again. */
         w->spares[w->spares_count++] =
             (struct wal_spare){.number = w->spare_number++, .zeroed_bytes = w->segment_bytes};
     }
@@ -264,6 +271,7 @@ static enum err record_compaction(struct wal *w, struct errmsg *errmsg)
     return wal_append(w, &(struct wal_write){.base = w->compaction}, 1, &done, &bytes, errmsg);
 }
 
+/* Creates a spare, unless it would take the space that is reserved for the next snapshot. */
 static enum err add_spare(struct wal *w, struct errmsg *errmsg)
 {
     if (w->reserve_bytes > 0 &&
@@ -292,6 +300,7 @@ enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     *more = false;
+    /* The steps that free space come before those that need it. */
     if (oldest_is_obsolete(w)) {
         err = retire_oldest(w, errmsg);
     } else if (is_compaction_pending(w)) {

@@ -8,7 +8,8 @@
 #include "store/identity.h"
 #include "store/store_internal.h"
 
-/* At this batch size, zero-filling spares costs more than it saves. */
+/* After a batch of this size, the log counts as busy, and spares are not zero-filled. At that load,
+ * zero-filling costs more than it saves. */
 enum { BUSY_BYTES = 16 << 10 };
 /* Number of segments by which the log may grow while a snapshot is being saved on a disk that is
  * low on space. */
@@ -16,6 +17,8 @@ enum { LOW_SPACE_SEGMENTS = 8 };
 
 /* ---- lists of writes ------------------------------------------------------------------------ */
 
+/* Appends a write, and takes references to its entries. The copy still points to the caller's array
+ * of entries until list_link() is called. */
 static void list_add(struct write_list *l, const struct wal_write *queued)
 {
     const struct store_write *write = &queued->content;
@@ -61,7 +64,7 @@ static void list_close(struct write_list *l)
     *l = (struct write_list){0};
 }
 
-/* ---- Job completion -------------------------------------------------------------------------- */
+/* ---- Results of jobs ------------------------------------------------------------------------- */
 
 void store_fail(struct store *s, enum err err, const struct errmsg *errmsg)
 {
@@ -127,13 +130,21 @@ void store_apply_summary(struct store *s, const struct wal_summary *wal)
     s->damage.compact_index = wal->condemned_index;
 }
 
+/* ---- Starting jobs --------------------------------------------------------------------------- */
+
+static bool is_maintenance_due(const struct store *s)
+{
+    /* The WAL learns of these requests only from the job, so maintenance_needed omits them. */
+    const bool has_new_request = s->compaction.index > s->maintenance.compaction.index ||
+                                 s->condemned_sequence > s->maintenance.condemned_sequence;
+    const bool is_log_quiet = !s->batch.running && !s->busy;
+    return has_new_request || s->maintenance_needed == WAL_MAINTENANCE_NOW ||
+           (s->maintenance_needed == WAL_MAINTENANCE_LATER && is_log_quiet);
+}
+
 void store_start_maintenance(struct store *s)
 {
-    bool wanted = s->maintenance_needed == WAL_MAINTENANCE_NOW ||
-                  s->compaction.index > s->maintenance.compaction.index ||
-                  s->condemned_sequence > s->maintenance.condemned_sequence ||
-                  (s->maintenance_needed == WAL_MAINTENANCE_LATER && !s->batch.running && !s->busy);
-    if (wanted && !s->maintenance.running && !s->status.failed) {
+    if (is_maintenance_due(s) && !s->maintenance.running && !s->status.failed) {
         s->maintenance.running = true;
         s->maintenance.compaction = s->compaction;
         s->maintenance.reserve_bytes = s->reserve_bytes;
@@ -142,7 +153,8 @@ void store_start_maintenance(struct store *s)
     }
 }
 
-/* Starts the next batch if writes are queued and no batch is running. */
+/* Starts the next batch if writes are queued and no batch is running. The job first completes its
+ * own list, and then exchanges it for the waiting list, so that both keep their allocations. */
 static void start_batch(struct store *s)
 {
     struct batch_job *b = &s->batch;
@@ -170,7 +182,8 @@ static void start_batch(struct store *s)
 
 /* ---- writing -------------------------------------------------------------------------------- */
 
-/* Durably renames the incoming snapshot before the log is restarted. */
+/* If the next write restarts the log, durably renames the incoming snapshot, which must replace the
+ * discarded entries. A retry of the batch does not repeat the rename. */
 static enum err publish_before_restart(struct batch_job *b)
 {
     const struct wal_write *next = &b->list.writes[b->next];
@@ -197,8 +210,9 @@ static void batch_run(struct executor_job *job)
     store_summarize(w, &b->outcome.wal);
 }
 
-/* Returns the last completed write that has a sequence number, or NULL. */
-static const struct store_write *last_reported(const struct batch_job *b)
+/* Returns the last write of the batch that came from store_write(), or NULL. A restart has no
+ * sequence number, because it is not reported through options.durable. */
+static const struct store_write *find_last_numbered(const struct batch_job *b)
 {
     for (size_t i = b->next + b->done; i-- > b->next;) {
         if (b->list.writes[i].content.write_seq > 0) {
@@ -225,9 +239,10 @@ static void batch_done(struct executor_job *job)
     s->status.writes += b->done;
     s->status.bytes += b->bytes;
     s->status.queued_writes -= b->done;
+    /* The position is copied now, because start_batch() may clear the list. */
     uint64_t seq = 0;
     struct store_pos last = {0};
-    const struct store_write *write = last_reported(b);
+    const struct store_write *write = find_last_numbered(b);
     if (write != NULL) {
         seq = write->write_seq;
         if (write->count > 0) {
@@ -294,6 +309,7 @@ void store_reserve(struct store *s, uint64_t snapshot_bytes)
 
 bool store_is_space_low(const struct store *s)
 {
+    /* This is an early warning, so it leaves room for two snapshots and for the log to grow. */
     uint64_t wanted_bytes = 2 * s->reserve_bytes + LOW_SPACE_SEGMENTS * store_segment_bytes(s);
     return s->status.full || s->status.free_bytes < wanted_bytes;
 }
@@ -305,11 +321,11 @@ uint64_t store_segment_bytes(const struct store *s)
 
 void store_compact(struct store *s, struct store_pos upto)
 {
-    if (upto.index <= s->compacted) {
+    if (upto.index <= s->queued_base_index) {
         return;
     }
     ASSERT(upto.term > 0);
-    s->compacted = upto.index;
+    s->queued_base_index = upto.index;
     /* Bypass the write queue, which may be waiting for the space that this compaction frees. */
     s->compaction = upto;
     store_start_maintenance(s);
@@ -320,11 +336,12 @@ void store_install(struct store *s, struct store_install *install)
     const struct store_snapshot *incoming = store_incoming(s);
     ASSERT(incoming != NULL);
     ASSERT(s->snapshots.install == NULL);
-    ASSERT(incoming->last.index > s->compacted);
-    s->compacted = incoming->last.index;
+    ASSERT(incoming->last.index > s->queued_base_index);
+    s->queued_base_index = incoming->last.index;
     s->snapshots.install = install;
     if (s->status.failed) {
         executor_submit(s->options.disk, &s->snapshots.rejection.job);
+        return;
     }
     queue_write(s, &(struct wal_write){.restart = incoming->last});
 }
@@ -335,7 +352,7 @@ static void maintenance_run(struct executor_job *job)
 {
     struct maintenance_job *m = (struct maintenance_job *)job;
     struct wal *w = &m->store->wal;
-    bool more;
+    bool more; /* Unused, because the summary also tells how urgent the remaining work is. */
     w->compaction = m->compaction;
     w->reserve_bytes = m->reserve_bytes;
     w->condemned_sequence = m->condemned_sequence;
@@ -356,6 +373,7 @@ static void maintenance_done(struct executor_job *job)
         handle_error(s, &m->outcome);
         return;
     }
+    /* The disk counts as full for as long as the spare that is kept in reserve is missing. */
     if (s->status.spares > 0) {
         store_set_full(s, false, "");
     }
@@ -449,11 +467,12 @@ void store_read_close(struct store_read *read)
     read->count = 0;
 }
 
-/* ---- Status ---------------------------------------------------------------------------------- */
+/* ---- Polling and status ---------------------------------------------------------------------- */
 
 void store_poll(struct store *s)
 {
     if (s->status.full) {
+        /* Only a successful maintenance step shows that space is available again. */
         s->maintenance_needed = WAL_MAINTENANCE_NOW;
     }
     store_start_maintenance(s);

@@ -167,7 +167,7 @@ uint64_t store_segment_bytes(const struct store *s);
 /* Retries deferred work and checks for free space. Call it about once per second. */
 void store_poll(struct store *s);
 
-/* A committed entry, which the watermark preserves for store_recovered.committed. */
+/* A committed entry, which the watermark (watermark.h) preserves for store_recovered.committed. */
 struct store_commit {
     struct store_pos entry; /* Must be durable. {0, 0} if none is known. */
     uint64_t current_term;  /* Term in which the node knows that the entry is committed. */
@@ -209,7 +209,7 @@ struct store_read {
 
     struct executor_job job; /* Private. */
     struct store *store;
-    uint64_t failed_sequence;
+    uint64_t failed_sequence; /* Segment that could not be read, or 0. */
 };
 
 /* Starts a read. done() is always called asynchronously. */
@@ -246,9 +246,9 @@ struct store_status {
     uint64_t free_bytes;     /* At the last probe or maintenance step; UINT64_MAX if unknown. */
     uint64_t capacity_bytes; /* Size of the file system at the last probe; 0 if unknown. */
     uint64_t free_inodes;    /* At the last probe, if any; UINT64_MAX if unknown. */
-    bool probing;
-    bool full;
-    bool failed;
+    bool probing;            /* A probe is running. */
+    bool full;               /* See store_accepts_entries(). */
+    bool failed;             /* options.failed has been called. */
 };
 
 void store_status(const struct store *s, struct store_status *out);

@@ -13,7 +13,8 @@
  *   snapshot/open.c     snapshot selection at startup
  *
  * A job's run() executes on the disk thread and accesses only the WAL and the job. All other state
- * belongs to the event loop. */
+ * belongs to the event loop. Most job structs begin with their executor_job, so that a callback can
+ * cast its argument. To "publish" a snapshot is to give its file the final name durably. */
 #ifndef MK_STORE_STORE_INTERNAL_H
 #define MK_STORE_STORE_INTERNAL_H
 
@@ -56,6 +57,7 @@ struct store_job_outcome {
     struct wal_summary wal;
 };
 
+/* Writes a list to the log. One run writes one batch, so a list may take several runs. */
 struct batch_job {
     struct executor_job job;
     struct store *store;
@@ -68,6 +70,7 @@ struct batch_job {
     struct store_job_outcome outcome;
 };
 
+/* Performs one step of wal_maintenance(). */
 struct maintenance_job {
     struct executor_job job;
     struct store *store;
@@ -79,6 +82,7 @@ struct maintenance_job {
     struct store_job_outcome outcome;
 };
 
+/* See store_probe(). */
 struct probe_job {
     struct executor_job job;
     struct store *store;
@@ -100,6 +104,7 @@ struct probe_job {
     struct errmsg error; /* Event loop only: see store_probe_error(). */
 };
 
+/* See store_scrub(). The job keeps its position between the steps. */
 struct scrub_job {
     struct executor_job job;
     struct store *store;
@@ -145,7 +150,13 @@ struct save_job {
     struct executor_job job;
     struct store *store;
     struct store_save *request; /* NULL when idle. */
-    enum save_step { SAVE_CHANGES, SAVE_WRITE, SAVE_PUBLISH, SAVE_DISCARD, SAVE_NOTHING } step;
+    enum save_step {
+        SAVE_CHANGES, /* Write a part of the changes file. */
+        SAVE_WRITE,   /* Write a part of the temporary snapshot file. */
+        SAVE_PUBLISH, /* Rename that file, once the log has caught up. */
+        SAVE_DISCARD, /* Remove the temporary file of an aborted save. */
+        SAVE_NOTHING, /* Do no I/O, so that the verdict is reported asynchronously. */
+    } step;
     struct changes_writer changes;
     struct snapshot_writer writer;
     bool canceled;
@@ -158,39 +169,46 @@ struct save_job {
 
 /* State of the incoming snapshot. */
 struct receiver {
-    enum { RECEIVE_CHUNKS, RECEIVE_VERIFY, RECEIVE_COMPLETE } phase; /* Event loop only. */
+    /* Event loop only. */
+    enum {
+        RECEIVE_CHUNKS,   /* Chunks are accepted. */
+        RECEIVE_VERIFY,   /* The final chunk is being written, or the file is being verified. */
+        RECEIVE_COMPLETE, /* The verified file waits to be installed or dropped. */
+    } phase;
     uint32_t chunks_running;
     bool canceled;
 
     /* Disk thread only. */
-    struct fs_file *file; /* Open only during a transfer. */
-    struct store_pos last;
-    uint64_t bytes;
-    uint64_t unsynced;
+    struct fs_file *file;  /* Open only during a transfer. */
+    struct store_pos last; /* Snapshot in the file, or {0, 0}. */
+    uint64_t bytes;        /* Offset of the next chunk. */
+    uint64_t unsynced_bytes;
 
     /* Incremental verification job. */
     struct executor_job job;
     struct store *store;
     struct store_receive *request; /* Request for the final chunk. */
     struct snapshot_reader reader;
-    bool verified;
+    bool verified; /* The reader has reached the end of the file. */
     struct store_job_outcome outcome;
 
     struct snapshot_file *complete; /* store_incoming() */
 };
 
+/* Does no I/O. It exists so that a rejected installation is reported asynchronously. */
 struct rejection_job {
     struct executor_job job;
     struct store *store;
 };
 
+/* Removes obsolete snapshot files, one in each run. */
 struct removal_job {
     struct executor_job job;
     struct store *store;
     bool running;
     char (*names)[SNAPSHOT_NAME_BYTES]; /* Files queued for removal. */
     size_t names_count;
-    char name[SNAPSHOT_NAME_BYTES];
+    char name[SNAPSHOT_NAME_BYTES]; /* File that the running job removes. */
     enum err err;
 };
 
@@ -213,7 +231,7 @@ struct store {
     struct vital_files *vital; /* NULL until the node has joined a cluster, and then constant. */
     struct fs_file *lock;      /* Owned by the disk thread after store_open(). */
     struct wal wal;            /* Owned by the disk thread after store_open(). */
-    struct write_list waiting;
+    struct write_list waiting; /* Writes that the batch job has not taken yet. */
     struct batch_job batch;
     struct maintenance_job maintenance;
     struct probe_job probe;
@@ -226,11 +244,11 @@ struct store {
     struct snapshots snapshots;
     uint64_t reads_running;
     uint64_t last_seq;           /* Last queued write. */
-    uint64_t compacted;          /* base.index, including queued compactions. */
+    uint64_t queued_base_index;  /* Base of the log after all queued compactions and restarts. */
     struct store_pos compaction; /* Last position passed to store_compact(). */
     uint64_t reserve_bytes;      /* See store_reserve(). */
     enum wal_maintenance maintenance_needed;
-    bool busy;              /* see BUSY_BYTES */
+    bool busy;              /* The last batch had at least BUSY_BYTES (store.c). */
     bool corked;            /* See store_cork(). */
     bool has_corked_writes; /* A write was queued while corked. */
     struct store_status status;
@@ -242,9 +260,13 @@ void store_init_jobs(struct store *s);
 void store_close_jobs(struct store *s);
 /* Reports a fatal disk error, at most once. */
 void store_fail(struct store *s, enum err err, const struct errmsg *errmsg);
+/* Sets status.full, and logs a change. reason is used only if the disk is full. */
 void store_set_full(struct store *s, bool full, const char *reason);
+/* Copies the statistics of the WAL. Runs on the thread that owns it. */
 void store_summarize(struct wal *w, struct wal_summary *out);
+/* Updates the status and the damage of the log from such a copy. Runs on the event loop. */
 void store_apply_summary(struct store *s, const struct wal_summary *wal);
+/* Starts the maintenance job if it has work, unless it is running or the disk has failed. */
 void store_start_maintenance(struct store *s);
 /* Loads the vital files of a directory that belongs to a cluster, and checks them. Blocks. */
 void store_load_vital_files(struct store *s);
@@ -274,9 +296,11 @@ void snapshots_close(struct store *s);
 bool snapshots_idle(const struct store *s);
 /* Registers a snapshot file, copying info. */
 struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot *info);
+/* Unregisters and frees the object, but leaves the file on disk. */
 void snapshots_free_file(struct snapshot_file *file);
 /* Makes a published file the current snapshot. The previous snapshot is removed once unpinned. */
 void snapshots_set_current(struct store *s, struct snapshot_file *file);
+/* Drops one pin. With its last pin, a snapshot that is not current is freed and removed. */
 void snapshots_release(struct store *s, struct snapshot_file *file);
 /* Queues a file for background removal. */
 void snapshots_remove(struct store *s, const char *name);

@@ -42,9 +42,11 @@ enum err vital_file_read(const struct fs_port *fs, enum vital_file file, struct 
                           "aside and run moonkeeper members replace on another member",
                           cause.text);
     }
+    /* As in small_file_read(), a missing file sets no message. */
     return err == ERR_OK || err == ERR_NOT_FOUND ? err : err_format(errmsg, err, "%s", cause.text);
 }
 
+/* Writes a duplicate of content, because small_file_replace() appends to its argument. */
 static enum err write_file(const struct fs_port *fs, const char *name, const struct buffer *content,
                            struct errmsg *errmsg)
 {
@@ -64,7 +66,8 @@ void vital_files_init(struct vital_files *v, const struct fs_port *fs)
             erase(text);
         } else if (small_file_read(fs, names[file][COPY], &copy, NULL) != ERR_OK ||
                    !bytes_equal(buffer_bytes(&copy), buffer_bytes(text))) {
-            /* An outdated copy would pass the check, so it must not survive a failed write. */
+            /* An outdated copy has a valid checksum, so vital_files_check() would accept it. It is
+             * removed first, in case the write fails. */
             fs->v->remove(fs->ctx, names[file][COPY]);
             (void)write_file(fs, names[file][COPY], text, NULL);
         }

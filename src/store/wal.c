@@ -92,11 +92,13 @@ struct batch {
     struct wal *w;
     uint64_t salt;
     uint64_t bytes;
-    uint8_t *last_at; /* header of the last record */
+    /* The last record so far, which encode_batch() encodes again with ends_batch set. */
+    uint8_t *last_at; /* Its header in the staging buffer. */
     struct segment_record last;
     struct bytes last_body;
 };
 
+/* Appends borrowed data to the I/O vector, extending the last element if the two are adjacent. */
 static void add_chunk(struct wal *w, const uint8_t *data, size_t size)
 {
     if (w->chunks_count > 0) {
@@ -110,6 +112,7 @@ static void add_chunk(struct wal *w, const uint8_t *data, size_t size)
     w->chunks[w->chunks_count++] = bytes_of(data, size);
 }
 
+/* Like add_chunk(), but first copies the data to the staging buffer. */
 static void add_staged(struct wal *w, const void *data, size_t size)
 {
     ASSERT(w->staging.capacity - w->staging.size >= size);
@@ -181,6 +184,7 @@ static void add_write(struct batch *b, const struct wal_write *write)
     }
 }
 
+/* Encodes the writes into w->chunks. bytes is the size that plan_batch() has computed. */
 static void encode_batch(struct batch *b, const struct wal_write *writes, size_t count,
                          uint64_t bytes)
 {
@@ -198,6 +202,8 @@ static void encode_batch(struct batch *b, const struct wal_write *writes, size_t
 
 /* ---- Updating the index ---------------------------------------------------------------------- */
 
+/* Applies a durable write to the state in memory, and advances *offset past its records. The order
+ * of the records must be that of add_write(). */
 static void index_write(struct wal *w, const struct wal_write *write, uint64_t *offset)
 {
     const struct store_write *content = &write->content;
@@ -226,12 +232,16 @@ static void index_write(struct wal *w, const struct wal_write *write, uint64_t *
     }
 }
 
+/* ---- Writing --------------------------------------------------------------------------------- */
+
+/* Writes w->chunks to the active segment and syncs it. */
 static enum err write_and_sync(struct wal *w, uint64_t offset, struct errmsg *errmsg)
 {
     enum err err = w->fs->v->write(w->file, offset, w->chunks, w->chunks_count);
     /* Copy-on-write file systems can run out of space despite preallocation. A retry is safe
-     * because no sync was attempted. If a compaction record takes this offset first, it ends the
-     * batch, so recovery ignores the remains of the failed write, which have the same number. */
+     * because no sync was attempted. A compaction record may be written at this offset before the
+     * retry. It then ends a batch with the same number as the failed one, so recovery ignores the
+     * remains of the failed write that follow it. */
     bool full = err == ERR_NO_SPACE;
     if (err == ERR_OK && w->fs->v->sync(w->file) != ERR_OK) {
         err = ERR_IO; /* Any sync failure may have lost data. */
@@ -251,7 +261,8 @@ static enum err extend_segment(struct wal *w, struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     enum err err = w->fs->v->allocate(w->file, s->size_bytes + SEGMENT_HEADER_BYTES);
-    /* The watermark may record the new size even if the write that follows fails. */
+    /* The new size must be durable now, because the watermark may record it even if the write that
+     * follows fails. */
     if (err == ERR_OK && w->fs->v->sync(w->file) != ERR_OK) {
         err = ERR_IO;
     }

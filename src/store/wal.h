@@ -52,8 +52,8 @@ struct wal {
     uint64_t first_sequence;      /* Number that the first segment of a new log receives. */
     struct wal_segment *segments; /* In order; the last is active. */
     size_t segments_count;
-    /* Cached live size of the segments before sequence older_than. Setting older_than to 0
-     * invalidates the cache. */
+    /* Cache for wal_index_bytes(): older_bytes is the uncompacted size of the segments before the
+     * sequence number older_than. Setting older_than to 0 invalidates the cache. */
     uint64_t older_than;
     uint64_t older_bytes;
     struct fs_file *file; /* Active segment. */
@@ -61,9 +61,9 @@ struct wal {
 
     uint64_t term;
     uint64_t vote;
-    struct store_pos base;
-    struct store_pos last;
-    struct wal_run *runs;
+    struct store_pos base; /* Last compacted entry, or {0, 0}. */
+    struct store_pos last; /* Last entry, or base if there is none. */
+    struct wal_run *runs;  /* Terms of the entries, in index order. */
     size_t runs_count;
     size_t runs_capacity;
 
@@ -77,7 +77,8 @@ struct wal {
     /* Inputs of wal_maintenance(). */
     struct store_pos compaction; /* Requested base. No effect unless it is after base. */
     uint64_t reserve_bytes;      /* Free space that must remain after a spare is created. */
-    /* The segments up to this one may be damaged, so they are neither extended nor recycled. */
+    /* The segments up to this one are "condemned": they may be damaged, so they are neither
+     * extended nor recycled. */
     uint64_t condemned_sequence;
 
     struct buffer staging; /* Encoded records, excluding large bodies. */
@@ -109,9 +110,9 @@ struct wal_write {
     struct store_pos restart;
 };
 
-/* Writes and syncs one batch, and sets *done to the number of writes in the batch, which is at
- * least one. After a transient error such as ERR_NO_SPACE, the log is unchanged and the call may be
- * retried. Other errors are fatal. */
+/* Writes and syncs one batch. Sets *done to the number of writes in the batch, which is at least
+ * one, and *bytes to its size. After a transient error such as ERR_NO_SPACE, the log is unchanged
+ * and the call may be retried. Other errors are fatal. */
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
                     size_t *done, uint64_t *bytes, struct errmsg *errmsg);
 
@@ -153,6 +154,8 @@ enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg);
  * leaving a condemned segment or preparing a spare. Sets *more if work remains.
  * Errors: same as wal_append(). */
 enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg);
+
+/* Urgency of the next maintenance step. */
 enum wal_maintenance {
     WAL_MAINTENANCE_NONE,
     WAL_MAINTENANCE_LATER, /* Zero-fill a spare when the disk is idle. */
@@ -189,6 +192,8 @@ enum err wal_create(struct wal *w, struct errmsg *errmsg);
 /* Recovers the log, discards a torn final write, and syncs the result. Errors: ERR_CORRUPT,
  * ERR_VERSION, ERR_IO, ERR_NO_SPACE. */
 enum err wal_recover(struct wal *w, struct errmsg *errmsg);
+
+/* The place at which a crash has interrupted the last write. */
 struct wal_torn {
     bool found; /* The last batch is torn at this position. */
     uint64_t sequence;

@@ -15,7 +15,7 @@ enum {
     SLOT_BYTES = 4096, /* A whole page, so that a write never has to read the old contents. */
     UUID_AT = sizeof magic,
     FIELDS_AT = UUID_AT + STORE_UUID_BYTES,
-    CHECK_AT = FIELDS_AT + 7 * 8,
+    CHECK_AT = FIELDS_AT + 7 * 8, /* The fields are seven integers. */
     USED_BYTES = CHECK_AT + 8,
 };
 
@@ -34,6 +34,7 @@ static void encode_slot(const uint8_t *uuid, const struct watermark *mark, uint8
     put_u64(to, XXH3_64bits(out, CHECK_AT));
 }
 
+/* Returns false if the slot is invalid or belongs to another data directory. */
 static bool decode_slot(const uint8_t *uuid, const uint8_t *in, struct watermark *out)
 {
     uint64_t check;
@@ -65,6 +66,7 @@ struct watermark watermark_read(const struct fs_port *fs, const uint8_t uuid[STO
         uint8_t slot[USED_BYTES] = {0};
         size_t got;
         struct watermark mark;
+        /* At equal positions the second slot wins, because it receives the later commits. */
         if (fs->v->read(file, i * SLOT_BYTES, slot, sizeof slot, &got) == ERR_OK &&
             decode_slot(uuid, slot, &mark) && !is_before(&mark, &latest)) {
             latest = mark;
@@ -74,6 +76,8 @@ struct watermark watermark_read(const struct fs_port *fs, const uint8_t uuid[STO
     return latest;
 }
 
+/* Writes the first slot for WATERMARK_NEW_SEGMENT, and the second slot for the other modes. A new
+ * file receives both. */
 static enum err write_slot(const struct fs_port *fs, struct bytes slot, enum watermark_mode mode)
 {
     struct fs_file *file;

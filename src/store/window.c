@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 
 /* Read size, unless a record is larger. */
 enum { WINDOW_BYTES = 1 << 20 };
@@ -37,8 +38,8 @@ enum err window_peek(struct file_window *window, uint64_t at, uint64_t size, con
         return ERR_OK;
     }
     if (at < window->start || at + size > window->start + window->size) {
-        uint64_t want = size > WINDOW_BYTES ? size : WINDOW_BYTES;
-        want = want < window->file_bytes - at ? want : window->file_bytes - at;
+        /* The range is not in the buffer, so the window moves to its start. */
+        const uint64_t want = min_u64(max_u64(size, WINDOW_BYTES), window->file_bytes - at);
         if (want > window->capacity) {
             window->data = alloc_resize(window->data, (size_t)want, 1);
             window->capacity = (size_t)want;
@@ -48,6 +49,7 @@ enum err window_peek(struct file_window *window, uint64_t at, uint64_t size, con
             window->fs->v->read(window->file, at, window->data, (size_t)want, &window->size);
         if (err != ERR_OK || window->size < size) {
             window->size = 0;
+            /* A short read means that the file has shrunk since it was opened. */
             return err != ERR_OK ? err : ERR_IO;
         }
     }

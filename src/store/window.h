@@ -15,7 +15,7 @@ struct file_window {
     uint64_t file_bytes;
     uint8_t *data;
     uint64_t start; /* File offset of data. */
-    size_t size;
+    size_t size;    /* Number of valid bytes in data. */
     size_t capacity;
 };
 

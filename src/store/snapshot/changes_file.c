@@ -13,8 +13,8 @@
 enum {
     STEP_BYTES = 256 << 10, /* as in writer.c */
     SYNC_BYTES = 1 << 20,
-    FRAME_BYTES = 16,
-    HEADER_BYTES = 32,
+    FRAME_HEAD_BYTES = 16, /* Checksum and size of the body that follows. */
+    HEADER_BYTES = 32, /* Body of the first frame: magic, cluster ID, last index, piece count. */
 };
 
 static const uint8_t magic[8] = {'M', 'K', '-', 'C', 'H', 'G', '\n', 1};
@@ -24,7 +24,7 @@ static const uint8_t magic[8] = {'M', 'K', '-', 'C', 'H', 'G', '\n', 1};
 /* The checksum is seeded with the position of the frame, which detects misplaced data. */
 static void add_frame(struct changes_writer *w, struct bytes body)
 {
-    uint8_t frame[FRAME_BYTES];
+    uint8_t frame[FRAME_HEAD_BYTES];
     const uint64_t at = w->written_bytes + w->unwritten.size;
     put_u64(put_u64(frame, XXH3_64bits_withSeed(body.data, body.size, at)), body.size);
     buffer_add(&w->unwritten, frame, sizeof frame);
@@ -34,10 +34,10 @@ static void add_frame(struct changes_writer *w, struct bytes body)
 void changes_writer_init(struct changes_writer *w, const struct store *s, struct store_pos last,
                          const struct store_changes *changes)
 {
-    /* The snapshot and the log take precedence. */
-    const uint64_t spare_bytes = 2 * s->reserve_bytes + 2 * store_segment_bytes(s);
+    /* This file is optional, so it leaves room for two snapshots and two log segments. */
+    const uint64_t reserved_bytes = 2 * s->reserve_bytes + 2 * store_segment_bytes(s);
     *w = (struct changes_writer){
-        .fs = s->options.fs, .changes = changes, .spare_bytes = spare_bytes};
+        .fs = s->options.fs, .changes = changes, .reserved_bytes = reserved_bytes};
     uint8_t header[HEADER_BYTES];
     memcpy(header, magic, sizeof magic);
     uint8_t *to = put_u64(header + sizeof magic, s->identity.cluster_id);
@@ -60,6 +60,7 @@ void changes_writer_close(struct changes_writer *w)
     *w = (struct changes_writer){0};
 }
 
+/* Creates the temporary file. Returns ERR_NO_SPACE if it would take any of the reserved space. */
 static enum err create_file(struct changes_writer *w)
 {
     const struct fs_port *fs = w->fs;
@@ -67,9 +68,9 @@ static enum err create_file(struct changes_writer *w)
     if (err != ERR_OK && err != ERR_NOT_FOUND) {
         return err;
     }
-    uint64_t needed_bytes = w->spare_bytes;
+    uint64_t needed_bytes = w->reserved_bytes;
     for (size_t i = 0; i < w->changes->count; i++) {
-        needed_bytes += FRAME_BYTES + w->changes->pieces[i].size;
+        needed_bytes += FRAME_HEAD_BYTES + w->changes->pieces[i].size;
     }
     if (fs->v->free_bytes(fs->ctx) < needed_bytes) {
         return ERR_NO_SPACE;
@@ -121,7 +122,8 @@ enum err changes_writer_step(struct changes_writer *w, bool *complete, struct er
         return ERR_OK;
     }
     if (err != ERR_IO) {
-        /* The next snapshot makes the previous file useless, and may need its space. */
+        /* The save continues without this file. Its snapshot will make the previous file useless,
+         * and may need the space. */
         fs->v->remove(fs->ctx, NAME);
     }
     return err_format(errmsg, err, "cannot write %s/" TEMP_NAME ": %s", fs->v->path(fs->ctx),
@@ -141,7 +143,7 @@ static enum err read_frame(struct file_window *window, uint64_t *at, struct byte
 {
     const uint8_t *data;
     uint64_t check, size;
-    enum err err = window_peek(window, *at, FRAME_BYTES, &data);
+    enum err err = window_peek(window, *at, FRAME_HEAD_BYTES, &data);
     if (err != ERR_OK) {
         return err;
     }
@@ -152,7 +154,7 @@ static enum err read_frame(struct file_window *window, uint64_t *at, struct byte
     if (size > STORE_ENTRY_BYTES_MAX) {
         return ERR_CORRUPT;
     }
-    err = window_peek(window, *at + FRAME_BYTES, size, &data);
+    err = window_peek(window, *at + FRAME_HEAD_BYTES, size, &data);
     if (err != ERR_OK) {
         return err;
     }
@@ -160,10 +162,12 @@ static enum err read_frame(struct file_window *window, uint64_t *at, struct byte
         return ERR_CORRUPT;
     }
     *body = bytes_of(data, size);
-    *at += FRAME_BYTES + size;
+    *at += FRAME_HEAD_BYTES + size;
     return ERR_OK;
 }
 
+/* Checks the body of the first frame, and sets *count to the number of pieces. Returns
+ * ERR_NOT_FOUND if the file is from another cluster or is older than the current snapshot. */
 static enum err read_header(const struct store *s, struct bytes header, uint64_t *count)
 {
     uint64_t cluster_id, last_index;

@@ -9,10 +9,10 @@
 struct changes_writer {
     const struct fs_port *fs;
     const struct store_changes *changes; /* Borrowed. */
-    uint64_t spare_bytes;                /* Free space that the file must not use. */
+    uint64_t reserved_bytes;             /* Free space that the file must not use. */
     struct fs_file *file;                /* NULL unless open. */
     size_t next;                         /* First piece that has not been encoded. */
-    struct buffer unwritten;
+    struct buffer unwritten; /* Encoded frames, which continue the file at written_bytes. */
     uint64_t written_bytes, unsynced_bytes;
 };
 

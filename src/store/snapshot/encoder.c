@@ -2,8 +2,6 @@
 
 #include "base/assert.h"
 
-enum { CHECK_BYTES = 8 }; /* Checksum at the end of the footer. */
-
 void snapshot_encoder_init(struct snapshot_encoder *e, uint64_t cluster_id, struct store_pos last,
                            struct bytes meta, const struct state_snapshot *root)
 {
@@ -29,6 +27,7 @@ void snapshot_encoder_close(struct snapshot_encoder *e)
     *e = (struct snapshot_encoder){0};
 }
 
+/* Encodes the header and the metadata, and moves the cursor to the first pair. */
 static void encode_header(struct snapshot_encoder *e)
 {
     uint8_t header[SNAPSHOT_HEADER_BYTES];
@@ -55,8 +54,9 @@ static void encode_footer(struct snapshot_encoder *e)
 {
     uint8_t footer[SNAPSHOT_FOOTER_BYTES];
     snapshot_footer_encode(e->end_bytes + sizeof footer, footer);
-    XXH3_64bits_update(e->check, footer, sizeof footer - CHECK_BYTES);
-    snapshot_footer_seal(XXH3_64bits_digest(e->check), footer + sizeof footer - CHECK_BYTES);
+    XXH3_64bits_update(e->check, footer, sizeof footer - SNAPSHOT_CHECK_BYTES);
+    snapshot_footer_seal(XXH3_64bits_digest(e->check),
+                         footer + sizeof footer - SNAPSHOT_CHECK_BYTES);
     buffer_add(&e->piece, footer, sizeof footer);
     e->is_complete = true;
 }

@@ -17,8 +17,8 @@ struct snapshot_encoder {
 
     /* Private. */
     struct state_cursor cursor;
-    bool has_pair; /* The cursor points to a key-value pair. */
-    XXH3_state_t *check;
+    bool has_pair;       /* The cursor points to a key-value pair. */
+    XXH3_state_t *check; /* Running checksum of the file, for the footer. */
 };
 
 /* Initializes an encoder with an empty piece. meta is copied. */

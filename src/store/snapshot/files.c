@@ -13,7 +13,7 @@ struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot
 {
     struct snapshot_file *file = NEW(struct snapshot_file);
     file->info = *info;
-    uint8_t *meta = alloc_bytes(info->meta.size + 1);
+    uint8_t *meta = alloc_bytes(info->meta.size + 1); /* Avoids an empty allocation. */
     if (info->meta.size > 0) {
         memcpy(meta, info->meta.data, info->meta.size);
     }
@@ -29,6 +29,7 @@ void snapshots_free_file(struct snapshot_file *file)
     free(file);
 }
 
+/* Frees a snapshot that is neither current nor pinned, and queues its file for removal. */
 static void drop_if_unneeded(struct store *s, struct snapshot_file *file)
 {
     if (file->is_current || file->pins > 0) {
@@ -90,7 +91,7 @@ void store_unpin(struct store *s, const struct store_snapshot *held)
             return;
         }
     }
-    ASSERT(file != NULL);
+    ASSERT(file != NULL); /* Always fails: held is not a registered snapshot. */
 }
 
 /* ---- removing ------------------------------------------------------------------------------- */
@@ -159,8 +160,8 @@ void snapshots_close(struct store *s)
 
 bool snapshots_idle(const struct store *s)
 {
-    const struct snapshots *n = &s->snapshots;
-    return n->save.request == NULL && n->receiver.chunks_running == 0 &&
-           n->receiver.request == NULL && n->install == NULL && !n->removal.running &&
-           n->reads_running == 0;
+    const struct snapshots *snapshots = &s->snapshots;
+    return snapshots->save.request == NULL && snapshots->receiver.chunks_running == 0 &&
+           snapshots->receiver.request == NULL && snapshots->install == NULL &&
+           !snapshots->removal.running && snapshots->reads_running == 0;
 }

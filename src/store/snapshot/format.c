@@ -57,7 +57,8 @@ enum err snapshot_header_decode(const uint8_t in[SNAPSHOT_HEADER_BYTES],
     get_u64(in + CHECK_AT, &check);
     bool valid = check == header_checksum(in);
     if (in[VERSION_AT] != FORMAT_VERSION) {
-        /* A valid checksum implies a corrupt version byte, and no format has the version 0. */
+        /* The checksum does not cover the version byte. If it is valid for this layout, that byte
+         * is presumed to be corrupt. No format has the version 0. */
         return valid || in[VERSION_AT] == 0 ? ERR_CORRUPT : ERR_VERSION;
     }
     if (!valid) {
@@ -107,6 +108,7 @@ bool snapshot_block_add(struct buffer *block, struct bytes key, struct bytes val
     ASSERT(value.size <= STATE_VALUE_BYTES_MAX);
     size_t used = block->size - SNAPSHOT_BLOCK_HEADER_BYTES;
     size_t needed = SNAPSHOT_PAIR_HEADER_BYTES + key.size + value.size;
+    /* An empty block accepts a pair of any size. */
     if (used > 0 && used + needed > SNAPSHOT_BLOCK_BYTES) {
         return false;
     }
@@ -164,13 +166,14 @@ enum err snapshot_pair_next(struct bytes *pairs, struct bytes *key, struct bytes
 
 /* ---- footer --------------------------------------------------------------------------------- */
 
-void snapshot_footer_encode(uint64_t file_bytes, uint8_t out[SNAPSHOT_FOOTER_BYTES - 8])
+void snapshot_footer_encode(uint64_t file_bytes,
+                            uint8_t out[SNAPSHOT_FOOTER_BYTES - SNAPSHOT_CHECK_BYTES])
 {
     memcpy(out, footer_magic, sizeof footer_magic);
     put_u64(out + sizeof footer_magic, file_bytes);
 }
 
-void snapshot_footer_seal(uint64_t check, uint8_t out[8])
+void snapshot_footer_seal(uint64_t check, uint8_t out[SNAPSHOT_CHECK_BYTES])
 {
     put_u64(out, check);
 }
@@ -206,16 +209,18 @@ void snapshot_corrupt_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 
 enum snapshot_name_kind snapshot_name_parse(const char *name, struct store_pos *last)
 {
-    size_t length = strlen(name);
-    if (strcmp(name, "incoming") == 0 || (length > 4 && strcmp(name + length - 4, ".new") == 0)) {
+    const size_t length = strlen(name), suffix_length = strlen(".new");
+    const bool is_being_written =
+        length > suffix_length && strcmp(name + length - suffix_length, ".new") == 0;
+    if (strcmp(name, "incoming") == 0 || is_being_written) {
         return SNAPSHOT_NAME_TEMPORARY;
     }
-    if (length != INDEX_DIGITS * 2 + sizeof "-.snap" - 1 ||
+    if (length != INDEX_DIGITS * 2 + strlen("-.snap") ||
         sscanf(name, "%16" SCNx64 "-%16" SCNx64, &last->index, &last->term) != 2) {
         return SNAPSHOT_NAME_OTHER;
     }
     /* Accept only the canonical name, because sscanf() is lenient. */
     char full[SNAPSHOT_NAME_BYTES];
     snapshot_name(*last, full);
-    return strcmp(full + sizeof "snapshot/" - 1, name) == 0 ? SNAPSHOT_NAME : SNAPSHOT_NAME_OTHER;
+    return strcmp(full + strlen("snapshot/"), name) == 0 ? SNAPSHOT_NAME : SNAPSHOT_NAME_OTHER;
 }

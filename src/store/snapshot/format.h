@@ -17,6 +17,7 @@ enum {
     SNAPSHOT_BLOCK_HEADER_BYTES = 16,
     SNAPSHOT_PAIR_HEADER_BYTES = 8,
     SNAPSHOT_FOOTER_BYTES = 24,
+    SNAPSHOT_CHECK_BYTES = 8, /* Checksum at the end of the footer. */
     /* Target block size. A larger pair gets its own block. */
     SNAPSHOT_BLOCK_BYTES = 256 << 10,
     SNAPSHOT_BLOCK_BYTES_MAX =
@@ -69,8 +70,9 @@ struct snapshot_footer {
 };
 
 /* Encodes the footer except for the trailing checksum, which snapshot_footer_seal() adds. */
-void snapshot_footer_encode(uint64_t file_bytes, uint8_t out[SNAPSHOT_FOOTER_BYTES - 8]);
-void snapshot_footer_seal(uint64_t check, uint8_t out[8]);
+void snapshot_footer_encode(uint64_t file_bytes,
+                            uint8_t out[SNAPSHOT_FOOTER_BYTES - SNAPSHOT_CHECK_BYTES]);
+void snapshot_footer_seal(uint64_t check, uint8_t out[SNAPSHOT_CHECK_BYTES]);
 /* Returns false if the footer magic is wrong. */
 bool snapshot_footer_decode(const uint8_t in[SNAPSHOT_FOOTER_BYTES], struct snapshot_footer *out);
 

@@ -8,11 +8,11 @@
 #include "store/store_internal.h"
 
 struct store_load_state {
-    struct snapshot_file *file;
-    const char *name;
+    struct snapshot_file *file; /* Pinned until store_load_close(). */
+    const char *name;           /* SNAPSHOT_INCOMING or current_name. */
     char current_name[SNAPSHOT_NAME_BYTES];
     struct snapshot_reader reader;
-    bool open;
+    bool is_open;       /* The first job has opened the reader. */
     struct bytes pairs; /* Unconsumed part of the block; points into the reader. */
 };
 
@@ -27,10 +27,10 @@ static void load_run(struct executor_job *job)
     struct store_load_state *state = l->state;
     const struct store *s = l->store;
     l->err = ERR_OK;
-    if (!state->open) {
+    if (!state->is_open) {
         l->err = snapshot_reader_open(&state->reader, s->options.fs, state->name,
                                       s->identity.cluster_id, &l->errmsg);
-        state->open = l->err == ERR_OK;
+        state->is_open = l->err == ERR_OK;
     }
     if (l->err == ERR_OK) {
         l->err = snapshot_reader_next(&state->reader, &state->pairs, &l->end, &l->errmsg);

@@ -56,7 +56,6 @@ static void listing_close(struct listing *l)
 enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg)
 {
     struct listing l;
-    *found = false;
     enum err err = list_snapshots(s, &l, errmsg);
     *found = l.snapshots_count > 0;
     listing_close(&l);
@@ -65,8 +64,8 @@ enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg)
 
 /* ---- Snapshot selection ---------------------------------------------------------------------- */
 
-/* Selects the newest valid snapshot and sets *valid_count to its position plus one. Any later
- * snapshots are corrupt but redundant. */
+/* Makes the newest valid snapshot current, and sets *valid_count to its position in the listing
+ * plus one, or to 0 if there is none. Any later snapshots are corrupt but redundant. */
 static enum err select_snapshot(struct store *s, const struct listing *l, size_t *valid_count,
                                 struct errmsg *errmsg)
 {
@@ -85,10 +84,11 @@ static enum err select_snapshot(struct store *s, const struct listing *l, size_t
         if (err == ERR_OK) {
             return ERR_OK;
         }
-        uint64_t before = *valid_count > 1 ? l->snapshots[*valid_count - 2].index : 0;
         if (err != ERR_CORRUPT) {
             return err_format(errmsg, err, "%s", reason.text);
         }
+        /* The log can reconstruct this snapshot only if it reaches back to the previous one. */
+        uint64_t before = *valid_count > 1 ? l->snapshots[*valid_count - 2].index : 0;
         if (before < s->wal.base.index) {
             return err_format(errmsg, err, "%s, and the log cannot reconstruct it", reason.text);
         }
@@ -109,6 +109,8 @@ static enum err restart_log(struct store *s, struct store_pos last, struct errms
     return wal_append(&s->wal, &(struct wal_write){.restart = last}, 1, &done, &bytes, errmsg);
 }
 
+/* Checks that the current snapshot and the log fit together, and restarts the log unless it
+ * contains the last entry of the snapshot. */
 static enum err reconcile(struct store *s, struct errmsg *errmsg)
 {
     const struct wal *w = &s->wal;
@@ -120,6 +122,7 @@ static enum err reconcile(struct store *s, struct errmsg *errmsg)
                           ", but no snapshot in %s/snapshot covers that entry",
                           path, w->base.index, path);
     }
+    /* A node records a term in its log before it saves or installs a snapshot from that term. */
     if (last.term > w->term) {
         return err_format(errmsg, ERR_CORRUPT,
                           "the snapshot in %s/snapshot has term %" PRIu64
@@ -153,9 +156,10 @@ static enum err remove_stale_files(const struct store *s, const struct listing *
     for (size_t i = 0; err == ERR_OK && i < l->snapshots_count; i++) {
         snapshot_name(l->snapshots[i], name);
         snapshot_corrupt_name(l->snapshots[i], corrupt_name);
-        if (i + 1 < valid_count) {
+        const bool is_older = i + 1 < valid_count, is_newer = i >= valid_count;
+        if (is_older) {
             err = fs->v->remove(fs->ctx, name);
-        } else if (i + 1 > valid_count) {
+        } else if (is_newer) {
             err = fs->v->rename(fs->ctx, name, corrupt_name);
         }
     }

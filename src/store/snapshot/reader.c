@@ -25,6 +25,7 @@ static enum err peek(struct snapshot_reader *r, uint64_t size, const uint8_t **d
     return *data != NULL ? ERR_OK : corruption_error(r, errmsg);
 }
 
+/* Advances past bytes that peek() has returned, and adds them to the file checksum. */
 static void consume(struct snapshot_reader *r, const uint8_t *data, uint64_t size)
 {
     XXH3_64bits_update(r->check, data, (size_t)size);
@@ -57,7 +58,7 @@ static enum err read_header(struct snapshot_reader *r, struct errmsg *errmsg)
     if (!snapshot_meta_matches(&r->header, data)) {
         return corruption_error(r, errmsg);
     }
-    r->meta = alloc_bytes(r->header.meta_bytes + 1u);
+    r->meta = alloc_bytes(r->header.meta_bytes + 1u); /* Avoids an empty allocation. */
     memcpy(r->meta, data, r->header.meta_bytes);
     consume(r, data, r->header.meta_bytes);
     return ERR_OK;
@@ -113,7 +114,8 @@ void snapshot_reader_close(struct snapshot_reader *r)
 
 /* ---- blocks --------------------------------------------------------------------------------- */
 
-/* Checks that the block has exactly count pairs in ascending key order. */
+/* Checks that the block has exactly count pairs in ascending key order, which continues that of the
+ * previous block. Updates r->last_key and r->content_bytes. */
 static bool validate_pairs(struct snapshot_reader *r, struct bytes pairs, uint32_t count)
 {
     struct bytes key, value, previous = buffer_bytes(&r->last_key);
@@ -169,6 +171,7 @@ static enum err read_footer(struct snapshot_reader *r, struct errmsg *errmsg)
     if (err != ERR_OK) {
         return err;
     }
+    /* The checksum covers everything except itself. The footer must also be the end of the file. */
     XXH3_64bits_update(r->check, data, SNAPSHOT_FOOTER_BYTES - sizeof footer.check);
     if (!snapshot_footer_decode(data, &footer) || footer.check != XXH3_64bits_digest(r->check) ||
         footer.file_bytes != r->window.file_bytes ||
@@ -207,6 +210,7 @@ enum err snapshot_reader_pairs(struct snapshot_reader *r,
     return err;
 }
 
+/* Sums up the state hash of the pairs on their way to an optional callback. */
 struct hashing {
     struct state_hash sum;
     enum err (*pair)(void *ctx, struct bytes key, struct bytes value);

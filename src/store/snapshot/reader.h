@@ -16,12 +16,12 @@ struct snapshot_reader {
     char name[SNAPSHOT_READER_NAME_BYTES];
     struct file_window window;
     struct snapshot_header header;
-    uint8_t *meta;
-    uint64_t at; /* Offset of the next block. */
-    uint64_t pairs;
-    uint64_t content_bytes;
-    XXH3_state_t *check; /* Running file checksum. */
-    struct buffer last_key;
+    uint8_t *meta;          /* Copy of the metadata. Not NULL while the reader is open. */
+    uint64_t at;            /* Offset of the next block. */
+    uint64_t pairs;         /* Number of pairs read so far. */
+    uint64_t content_bytes; /* Size of their keys and values. */
+    XXH3_state_t *check;    /* Running file checksum. */
+    struct buffer last_key; /* Last key of the previous block, for checking the order. */
     bool has_last_key;
 };
 

@@ -31,6 +31,7 @@ static void discard_incoming(struct receiver *r)
     fs->v->remove(fs->ctx, SNAPSHOT_INCOMING);
 }
 
+/* Replaces any earlier transfer with an empty file for the snapshot at last. */
 static enum err create_incoming(struct receiver *r, struct store_pos last)
 {
     const struct fs_port *fs = r->store->options.fs;
@@ -47,7 +48,7 @@ static enum err create_incoming(struct receiver *r, struct store_pos last)
     if (err == ERR_OK) {
         r->last = last;
         r->bytes = 0;
-        r->unsynced = 0;
+        r->unsynced_bytes = 0;
     }
     return err;
 }
@@ -63,11 +64,11 @@ static enum err write_chunk(struct receiver *r, const struct store_receive *chun
         struct bytes data = slice_bytes(chunk->bytes);
         err = fs->v->write(r->file, chunk->offset_bytes, &data, 1);
         r->bytes += data.size;
-        r->unsynced += data.size;
+        r->unsynced_bytes += data.size;
     }
-    if (err == ERR_OK && (chunk->end || r->unsynced >= SYNC_BYTES)) {
+    if (err == ERR_OK && (chunk->end || r->unsynced_bytes >= SYNC_BYTES)) {
         err = fs->v->sync(r->file);
-        r->unsynced = 0;
+        r->unsynced_bytes = 0;
     }
     if (err == ERR_OK && chunk->end) {
         close_file(r);
@@ -75,6 +76,7 @@ static enum err write_chunk(struct receiver *r, const struct store_receive *chun
     return err;
 }
 
+/* Returns true if the chunk starts a new transfer or continues the open one. */
 static bool is_next_chunk(const struct receiver *r, const struct store_receive *chunk)
 {
     return chunk->offset_bytes == 0 ||
@@ -103,7 +105,8 @@ static void chunk_run(struct executor_job *job)
         err_format(&chunk->errmsg, chunk->err, "cannot write %s/%s: the directory is missing",
                    fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
     } else if (err_is_transient(chunk->err)) {
-        /* Report as NO_SPACE, because BUSY has another meaning here. */
+        /* A lack of descriptors or memory is also reported as ERR_NO_SPACE, because ERR_BUSY means
+         * here that the receiver is occupied with another snapshot. */
         chunk->err =
             err_format(&chunk->errmsg, ERR_NO_SPACE, "no space left for a snapshot (%s/%s)",
                        fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
@@ -124,6 +127,7 @@ void snapshot_drop_superseded(struct store *s, struct store_pos saved)
 
 /* ---- verifying ------------------------------------------------------------------------------ */
 
+/* Verifies the next block, and sets r->verified at the end of the file. The first call opens it. */
 static enum err verify_block(struct receiver *r)
 {
     const struct store *s = r->store;
@@ -154,6 +158,7 @@ static void verify_run(struct executor_job *job)
     }
 }
 
+/* Submits the job again until the verification has ended, and then completes the final chunk. */
 static void verify_done(struct executor_job *job)
 {
     struct receiver *r = (struct receiver *)((char *)job - offsetof(struct receiver, job));
@@ -197,12 +202,14 @@ static void chunk_done(struct executor_job *job)
     if (s->status.failed) {
         chunk->err = ERR_IO;
     }
+    /* The final chunk is reported only after the verification. */
     if (chunk->end && chunk->err == ERR_OK) {
         r->request = chunk;
         r->outcome = (struct store_job_outcome){.err = ERR_OK};
         executor_submit(s->options.disk, &r->job);
         return;
     }
+    /* A final chunk that failed has entered RECEIVE_VERIFY, unless store_receive() rejected it. */
     if (chunk->end && chunk->err != ERR_BUSY) {
         r->phase = RECEIVE_CHUNKS;
     }
@@ -217,6 +224,7 @@ void store_receive(struct store *s, struct store_receive *chunk)
     ASSERT(chunk->last.term > 0);
     chunk->store = s;
     chunk->job = (struct executor_job){.run = chunk_run, .done = chunk_done};
+    /* A rejected chunk is submitted too, because done() must be called asynchronously. */
     chunk->err = r->phase == RECEIVE_CHUNKS ? ERR_OK : ERR_BUSY;
     if (chunk->err == ERR_OK) {
         r->canceled = false;
@@ -232,7 +240,7 @@ const struct store_snapshot *store_incoming(const struct store *s)
     return r->complete != NULL ? &r->complete->info : NULL;
 }
 
-/* Detaches the verified snapshot from the receiver. */
+/* Detaches the verified snapshot from the receiver. The caller must release the receiver's pin. */
 static struct snapshot_file *detach_verified(struct receiver *r)
 {
     struct snapshot_file *file = r->complete;

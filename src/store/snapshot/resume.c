@@ -90,6 +90,7 @@ enum err snapshots_resume(struct store *s, struct errmsg *errmsg)
     }
     if (err != ERR_OK) {
         fs->v->close(file);
+        /* On a full disk, the transfer is given up so that the node can start. */
         return err == ERR_NO_SPACE ? ERR_OK
                                    : err_format(errmsg, err, "cannot write %s/%s; check the disk",
                                                 fs->v->path(fs->ctx), SNAPSHOT_INCOMING);

@@ -2,7 +2,8 @@
 #include "base/assert.h"
 #include "store/store_internal.h"
 
-/* Returns true if a snapshot at this index makes the save unnecessary. */
+/* Returns true if a snapshot at this index makes the save unnecessary. A save of only the changes
+ * is never superseded. */
 static bool is_superseded_by(const struct save_job *j, uint64_t index)
 {
     const uint64_t own = j->request->last.index;
@@ -20,6 +21,7 @@ static void publish(struct save_job *j)
         j->outcome.err = ERR_EXISTS; /* A newer snapshot was installed in the meantime. */
         return;
     }
+    /* If the entry is still queued, save_done() submits this step again, behind the log write. */
     if (w->last.index < last.index) {
         return;
     }
@@ -49,6 +51,8 @@ static void save_run(struct executor_job *job)
         publish(j);
         break;
     case SAVE_DISCARD:
+        /* The changes file is complete before the snapshot is begun, so at most one is
+         * unfinished. */
         if (j->changes.file != NULL) {
             changes_writer_discard(&j->changes);
         } else if (j->writer.fs != NULL) {
@@ -71,6 +75,7 @@ static void finish_save(struct save_job *j, enum err err)
     request->done(request);
 }
 
+/* Registers the published file and finishes the save. */
 static void make_current(struct save_job *j)
 {
     struct store *s = j->store;
@@ -87,8 +92,9 @@ static void make_current(struct save_job *j)
         finish_save(j, ERR_OK);
         return;
     }
+    /* The file is already superseded. Releasing its only pin queues it for removal. */
     file->pins++;
-    snapshots_release(s, file); /* Already superseded. */
+    snapshots_release(s, file);
     finish_save(j, ERR_EXISTS);
 }
 
@@ -117,10 +123,12 @@ static enum err abort_reason(const struct save_job *j)
     if (is_superseded_by(j, store_snapshot(s)->last.index)) {
         return ERR_EXISTS;
     }
-    bool waits = j->step == SAVE_PUBLISH && !j->published;
-    return waits && s->status.full ? ERR_NO_SPACE : ERR_OK;
+    /* On a full disk, the log write that the snapshot awaits may need the space of this file. */
+    bool waits_for_log = j->step == SAVE_PUBLISH && !j->published;
+    return waits_for_log && s->status.full ? ERR_NO_SPACE : ERR_OK;
 }
 
+/* Finishes the save, or selects and submits its next step. */
 static void save_done(struct executor_job *job)
 {
     struct save_job *j = (struct save_job *)job;
@@ -169,7 +177,8 @@ void store_save(struct store *s, struct store_save *save)
         snapshot_writer_init(&j->writer, s->options.fs, s->identity.cluster_id, save->last,
                              save->meta, save->root);
     }
-    /* The changes come first, because they remain valid for the previous snapshot. */
+    /* The changes are saved first. They also fit the previous snapshot, so a crash between the two
+     * files does not make them useless. */
     if (j->verdict == ERR_OK && save->changes.count > 0) {
         j->step = SAVE_CHANGES;
         changes_writer_init(&j->changes, s, save->last, &save->changes);

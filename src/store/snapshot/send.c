@@ -9,6 +9,7 @@ static struct store_read_chunk *request_from_job(struct executor_job *job)
     return (struct store_read_chunk *)((char *)job - offsetof(struct store_read_chunk, job));
 }
 
+/* Reads the requested range, and sets chunk->bytes and chunk->end, or chunk->errmsg. */
 static enum err read_chunk(struct store_read_chunk *chunk, struct fs_file *file, const char *name)
 {
     const struct fs_port *fs = chunk->store->options.fs;

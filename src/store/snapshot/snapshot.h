@@ -49,8 +49,8 @@ struct store_changes {
 struct store_save {
     struct store_pos last; /* Must be committed and already passed to store_write(). */
     struct bytes meta;     /* Copied; at most STORE_META_BYTES_MAX. */
-    const struct state_snapshot
-        *root; /* Must remain valid until done(). NULL saves only changes. */
+    /* The state, which must remain valid until done(). NULL saves only the changes. */
+    const struct state_snapshot *root;
     /* Optional changes up to `last`, which must remain valid until done(). They are saved before
      * the snapshot. If there is no space for them, a warning is logged and the save continues. */
     struct store_changes changes;
@@ -85,9 +85,9 @@ const struct store_snapshot *store_pin(struct store *s);
 void store_unpin(struct store *s, const struct store_snapshot *held);
 
 struct store_read_chunk {
-    const struct store_snapshot *held;
-    uint64_t offset_bytes; /* <= held->bytes */
-    size_t bytes_max;      /* > 0 */
+    const struct store_snapshot *held; /* Result of store_pin(). */
+    uint64_t offset_bytes;             /* <= held->bytes */
+    size_t bytes_max;                  /* > 0 */
     void (*done)(struct store_read_chunk *chunk);
     void *ctx;
 
@@ -101,6 +101,7 @@ struct store_read_chunk {
     struct store *store;
 };
 
+/* Starts reading a chunk. The snapshot must remain pinned until done() is called. */
 void store_read_chunk(struct store *s, struct store_read_chunk *chunk);
 
 /* ---- receiving ------------------------------------------------------------------------------ */

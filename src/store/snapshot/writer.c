@@ -30,6 +30,7 @@ void snapshot_writer_close(struct snapshot_writer *w)
     *w = (struct snapshot_writer){0};
 }
 
+/* Describes an error, and converts it to ERR_IO unless the store can survive it. */
 static enum err write_error(const struct snapshot_writer *w, enum err err, struct errmsg *errmsg)
 {
     char name[SNAPSHOT_NAME_BYTES];
@@ -60,6 +61,8 @@ static enum err create_file(struct snapshot_writer *w)
     return err;
 }
 
+/* Writes up to STEP_BYTES of the encoder's piece. If that piece is done, encodes the next one
+ * first. */
 static enum err write_next(struct snapshot_writer *w)
 {
     struct snapshot_encoder *e = &w->encoder;
