@@ -6,7 +6,12 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { ENTRY_FIELDS = 8, ENTRY_HEAD_CODE = 0x90 | ENTRY_FIELDS };
+enum {
+    ENTRY_FIELDS = 8,
+    ENTRY_HEAD_CODE = 0x90 | ENTRY_FIELDS, /* First byte of an entry: a MessagePack fixarray. */
+    /* Upper bound on the encoded size of everything except the payload. */
+    ENTRY_OVERHEAD_BYTES = 128,
+};
 
 /* Lengths of the array that wraps a command, named after the last part that it includes. */
 enum { FIELDS_WITH_FENCE = 2, FIELDS_WITH_USER = 4, FIELDS_WITH_FENCE_KEY = 5 };
@@ -18,7 +23,7 @@ void entry_encode(const struct entry *e, struct buffer *out)
     ASSERT(e->machine.size <= ENTRY_MACHINE_NAME_MAX);
 
     bool has_session = memcmp(e->session, no_session, sizeof no_session) != 0;
-    buffer_reserve(out, e->payload.size + 128); /* Reallocate at most once. */
+    buffer_reserve(out, e->payload.size + ENTRY_OVERHEAD_BYTES);
     write_array(out, ENTRY_FIELDS);
     write_u64(out, e->kind);
     write_str(out, e->machine);
@@ -62,6 +67,7 @@ enum err entry_decode(struct bytes body, struct entry *out)
 
 enum entry_kind entry_peek_kind(struct bytes body)
 {
+    /* The array header and the kind take one byte each. */
     if (body.size < 2 || body.data[0] != ENTRY_HEAD_CODE || body.data[1] >= ENTRY_KIND_COUNT) {
         return ENTRY_KIND_COUNT;
     }
@@ -137,6 +143,7 @@ struct bytes entry_command(struct bytes payload, struct entry_origin *out)
     *out = (struct entry_origin){0};
     struct reader r = reader_of(payload);
     uint32_t count = read_array(&r);
+    /* A plain [cmd, args] also has two elements, but does not start with an integer. */
     const bool may_have_origin =
         count == FIELDS_WITH_FENCE || count == FIELDS_WITH_USER || count == FIELDS_WITH_FENCE_KEY;
     if (!may_have_origin || reader_peek(&r) != WIRE_UINT) {

@@ -32,7 +32,7 @@ struct entry {
     enum entry_kind kind;
     struct bytes machine; /* name; at most ENTRY_MACHINE_NAME_MAX bytes, may be empty */
     uint8_t session[ENTRY_SESSION_BYTES]; /* all zero: none */
-    uint64_t seq;
+    uint64_t seq;                         /* Number of the command within its session. */
     /* Cluster time when a command with an idempotency key was first sent, otherwise 0. See
      * sessions.h. */
     int64_t first_sent_ms;
@@ -47,6 +47,12 @@ void entry_encode(const struct entry *e, struct buffer *out);
 /* Decodes an entry. The byte fields of out point into body. Errors: TRUNCATED, INVALID, TOO_LARGE
  * (machine name). */
 enum err entry_decode(struct bytes body, struct entry *out);
+/* Returns an entry's kind without validating the body, or ENTRY_KIND_COUNT if the prefix is
+ * invalid. */
+enum entry_kind entry_peek_kind(struct bytes body);
+/* Returns the name used by hooks and the CLI, such as "noop", or "unknown". */
+const char *entry_kind_name(enum entry_kind kind);
+
 /* Context in which a command was proposed. */
 struct entry_origin {
     uint64_t fence; /* a fencing token; 0: none */
@@ -65,10 +71,5 @@ void entry_begin_command(const struct entry_origin *origin, struct buffer *out);
 void entry_end_command(const struct entry_origin *origin, struct buffer *out);
 /* Returns the [cmd, args] part of a payload and stores its origin in out. */
 struct bytes entry_command(struct bytes payload, struct entry_origin *out);
-/* Returns an entry's kind without validating the body, or ENTRY_KIND_COUNT if the prefix is
- * invalid. */
-enum entry_kind entry_peek_kind(struct bytes body);
-/* Returns the name used by hooks and the CLI, such as "noop", or "unknown". */
-const char *entry_kind_name(enum entry_kind kind);
 
 #endif

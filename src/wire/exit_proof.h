@@ -24,7 +24,8 @@ void exit_proof_encode(const struct exit_proof *proof, uint8_t out[EXIT_PROOF_BY
 /* Returns false if the frame is not an exit proof. */
 bool exit_proof_decode(struct bytes frame, struct exit_proof *out);
 
-/* Computes the hash that was advertised for a secret. A forged secret matches no process. */
+/* Computes the SHA-256 hash that was advertised for a secret. A forged secret matches no
+ * process. */
 void exit_proof_hash_secret(const uint8_t secret[EXIT_PROOF_SECRET_BYTES], uint8_t out[32]);
 
 #endif

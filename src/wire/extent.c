@@ -2,18 +2,22 @@
 
 #include "wire/head.h"
 
+/* The first three functions decode common codes without head_parse(), for speed. head.c lists the
+ * codes. */
+
 /* Returns the encoded size of a scalar whose first byte determines it, otherwise 0. */
 static inline size_t scalar_bytes(uint8_t code)
 {
-    /* Codes 0xc0 to 0xdf: nil, booleans, floats and integers. */
+    /* Codes 0xc0 to 0xdf: nil, the unused code and the booleans; then, from 0xca, two floats, four
+     * unsigned integers and four signed integers. */
     static const uint8_t sizes[32] = {1, 0, 1, 1, [0x0a] = 5, 9, 2, 3, 5, 9, 2, 3, 5, 9};
-    if (code < 0x80 || code >= 0xe0) {
+    if (code < 0x80 || code >= 0xe0) { /* fixint */
         return 1;
     }
     if (code >= 0xc0) {
         return sizes[code - 0xc0];
     }
-    return code >= 0xa0 ? 1 + (size_t)(code & 0x1f) : 0;
+    return code >= 0xa0 ? 1 + (size_t)(code & 0x1f) : 0; /* fixstr, or else fixmap or fixarray */
 }
 
 /* Skips up to count consecutive fixed-size scalars and returns their number. */
@@ -40,7 +44,9 @@ static inline enum err skip_head(struct reader *r, struct head *h)
         *h = (struct head){.type = code < 0x90 ? WIRE_MAP : WIRE_ARRAY, .argument = code & 0x0f};
         return ERR_OK;
     }
-    if (reader_left(r) >= 5 && (*r->at & 0xfc) == 0xdc) { /* array or map, 16 or 32 bits */
+    /* The codes 0xdc to 0xdf are array 16, array 32, map 16 and map 32. The longer header has five
+     * bytes. */
+    if (reader_left(r) >= 5 && (*r->at & 0xfc) == 0xdc) {
         const uint8_t *at = r->at;
         bool is_wide = (at[0] & 1) != 0;
         uint32_t count = (uint32_t)at[1] << 8 | at[2];
@@ -65,8 +71,8 @@ static inline enum err skip_head(struct reader *r, struct head *h)
 struct extent read_extent(struct reader *r)
 {
     /* Count the remaining values per level to avoid recursion on untrusted input. */
-    uint64_t outer[READER_DEPTH_MAX];
-    uint64_t left = 1;
+    uint64_t outer[READER_DEPTH_MAX]; /* Values left in each enclosing level. */
+    uint64_t left = 1;                /* Values left in the current level. */
     uint32_t depth = 0;
     const uint8_t *start = r->at;
     struct extent extent = {0};
@@ -93,8 +99,12 @@ struct extent read_extent(struct reader *r)
         if (children == 0) {
             continue;
         }
-        if (depth == READER_DEPTH_MAX || children > reader_left(r)) {
-            reader_fail(r, depth == READER_DEPTH_MAX ? ERR_INVALID : ERR_TRUNCATED);
+        if (depth == READER_DEPTH_MAX) {
+            reader_fail(r, ERR_INVALID);
+            return extent;
+        }
+        if (children > reader_left(r)) { /* Each value takes at least one byte. */
+            reader_fail(r, ERR_TRUNCATED);
             return extent;
         }
         outer[depth++] = left;

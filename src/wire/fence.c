@@ -26,6 +26,7 @@ enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg)
     if (text == NULL) {
         return ERR_OK;
     }
+    /* The name of a lock may contain colons, but must not be empty. */
     const char *colon = strrchr(text, ':');
     uint64_t token;
     if (colon == text || !parse_token(colon != NULL ? colon + 1 : text, &token)) {
@@ -69,5 +70,6 @@ bool fence_tenure_parse(struct bytes key, uint64_t *out)
     }
     memcpy(text, key.data, key.size);
     *out = strtoull(text + number_at, NULL, 10);
+    /* strtoull() is lenient, so the key is accepted only if formatting the number reproduces it. */
     return bytes_is(key, fence_tenure_format(*out, text));
 }

@@ -7,6 +7,7 @@ size_t grpc_message_size(struct bytes messages)
     if (messages.size < GRPC_PREFIX_BYTES) {
         return 0;
     }
+    /* The length is big-endian, and follows the one-byte compression flag. */
     size_t size = 0;
     for (size_t i = 1; i < GRPC_PREFIX_BYTES; i++) {
         size = size << 8 | messages.data[i];

@@ -10,10 +10,11 @@ static const char magic[] = "moonkeeper";
 static const char proof_tag[] = "proof";
 
 enum {
-    PROOF_FIELDS = 4,
+    PREAMBLE_FIELDS = 2, /* magic and version */
     SELF_FIELDS = 8,
-    HELLO_FIELDS = 2 + SELF_FIELDS,
-    REPLY_FIELDS = 4 + SELF_FIELDS
+    PROOF_FIELDS = PREAMBLE_FIELDS + 2,
+    HELLO_FIELDS = PREAMBLE_FIELDS + SELF_FIELDS,
+    REPLY_FIELDS = PREAMBLE_FIELDS + 2 + SELF_FIELDS,
 };
 
 static void write_preamble(struct buffer *out, uint32_t fields, uint64_t version)
@@ -135,12 +136,13 @@ enum err handshake_reply_decode(struct bytes frame, struct handshake_reply *out)
     read_text(&r, verdict, sizeof verdict);
     read_text(&r, out->message, sizeof out->message);
     read_self(&r, &out->self);
+    /* Only a rejection may omit the identity of the responder. */
     if (r.err == ERR_OK && out->self.node_id == 0 && strcmp(verdict, err_name(ERR_OK)) == 0) {
         reader_fail(&r, ERR_INVALID);
     }
     enum err e = reader_end(&r);
     out->verdict = e == ERR_OK ? err_from_name(verdict) : ERR_INVALID;
-    if (out->verdict == ERR_COUNT) {
+    if (out->verdict == ERR_COUNT) { /* The name is unknown to this release. */
         out->verdict = ERR_INVALID;
     }
     return e;

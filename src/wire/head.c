@@ -22,6 +22,8 @@ static const struct {
 
 enum { CODE_TRUE = 0xc3, CODE_FIXEXT_1 = 0xd4 };
 
+/* The codes outside the table contain a small value or size: positive fixint from 0x00, fixmap from
+ * 0x80, fixarray from 0x90, fixstr from 0xa0, and negative fixint from 0xe0. */
 enum wire_type head_type(uint8_t code)
 {
     if (code < 0x80) {
@@ -45,6 +47,7 @@ static uint64_t sign_extended(uint64_t value, uint32_t size_bytes)
     return (uint64_t)((int64_t)(value << unused_bits) >> unused_bits);
 }
 
+/* Converts the bits of a float or a double to the bits of a double. */
 static uint64_t double_bits(uint64_t value, uint32_t size_bytes)
 {
     if (size_bytes == sizeof(double)) {
@@ -58,7 +61,7 @@ static uint64_t double_bits(uint64_t value, uint32_t size_bytes)
     return value;
 }
 
-/* Parses a single-byte header. */
+/* Parses a single-byte header. out->type must already be set. */
 static void parse_fixed(uint8_t code, struct head *out)
 {
     out->head_bytes = 1;

@@ -18,8 +18,11 @@ struct head {
     uint64_t argument;
 };
 
-/* Errors: TRUNCATED (incomplete header), INVALID (reserved code). */
+/* Parses the header at the start of [at, end). Does not check that the payload is present. Errors:
+ * TRUNCATED (incomplete header), INVALID (reserved code). */
 enum err head_parse(const uint8_t *at, const uint8_t *end, struct head *out);
+/* Returns the type that the first byte of a value declares. Unlike head_parse(), reports WIRE_INT
+ * for any signed encoding, even if the value is not negative. */
 enum wire_type head_type(uint8_t code);
 
 /* Reads a big-endian integer of 1, 2, 4 or 8 bytes. */

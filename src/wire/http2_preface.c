@@ -22,19 +22,22 @@ struct http2_preface http2_preface_detect(struct bytes first)
     if (!may_start_with(first, name)) {
         return http1;
     }
+    /* The run ID ends at the first control character, which must begin a CRLF. */
+    const struct bytes crlf = bytes_of_string("\r\n");
     size_t end = name.size;
     while (end < first.size && first.data[end] >= ' ') {
         end++;
     }
     const struct bytes rest =
         end < first.size ? bytes_of(first.data + end, first.size - end) : (struct bytes){0};
-    if (end + 2 > HTTP2_PREFACE_BYTES_MAX || !may_start_with(rest, bytes_of_string("\r\n"))) {
+    const size_t line_bytes = end + crlf.size;
+    if (line_bytes > HTTP2_PREFACE_BYTES_MAX || !may_start_with(rest, crlf)) {
         return http1;
     }
-    if (end + 2 > first.size) {
+    if (line_bytes > first.size) {
         return unknown;
     }
     return (struct http2_preface){.protocol = HTTP_PROTOCOL_2,
                                   .run = bytes_of(first.data + name.size, end - name.size),
-                                  .offset = end + 2};
+                                  .offset = line_bytes};
 }

@@ -18,6 +18,7 @@ struct http2_preface {
     size_t offset;               /* start of the HTTP/2 data */
 };
 
+/* Examines all bytes that the connection has received so far. */
 struct http2_preface http2_preface_detect(struct bytes first);
 
 #endif

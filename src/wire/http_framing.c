@@ -1,9 +1,12 @@
 #include "wire/http_framing.h"
 
+#include <stdlib.h>
 #include <string.h>
 #include <strings.h>
 
-enum { LENGTH_DIGITS_MAX = 18, CHUNK_DIGITS_MAX = 15, HEADERS_MAX = 100 };
+/* These numbers of decimal and hexadecimal digits cannot overflow a signed 64-bit integer. */
+enum { LENGTH_DIGITS_MAX = 18, CHUNK_DIGITS_MAX = 15 };
+enum { HEADERS_MAX = 100 };
 
 /* Returns true for a token character (RFC 9110 §5.6.2). */
 static bool is_token(char c)
@@ -18,6 +21,7 @@ static bool is_token(char c)
 static bool ends_with_version(const struct http_framing *f)
 {
     static const uint64_t http_1_x = UINT64_C(0x485454502f312e00); /* "HTTP/1." */
+    /* The word fills last_word exactly, and its last character is the lowest byte. */
     char minor = (char)f->last_word;
     return f->last_word_bytes == 8 && (f->last_word & ~UINT64_C(0xff)) == http_1_x &&
            minor >= '0' && minor <= '9';
@@ -57,6 +61,7 @@ static const char *header_value(struct http_framing *f, const char *name)
         return "?";
     }
     char *end = f->line + strlen(f->line);
+    /* The colon ends this loop at the latest. */
     while (end[-1] == ' ') {
         *--end = 0;
     }
@@ -145,10 +150,7 @@ static const char *end_chunk_size(struct http_framing *f)
     if (digits == 0 || digits > CHUNK_DIGITS_MAX || f->line[digits] != 0) {
         return "an invalid chunk size";
     }
-    f->left = 0;
-    for (const char *c = f->line; *c != 0; c++) {
-        f->left = f->left * 16 + (uint64_t)(*c <= '9' ? *c - '0' : (*c | 0x20) - 'a' + 10);
-    }
+    f->left = strtoull(f->line, NULL, 16);
     f->state = f->left > 0 ? FRAMING_CHUNK : FRAMING_TRAILER;
     return NULL;
 }
@@ -181,6 +183,8 @@ static const char *end_line(struct http_framing *f)
 
 /* ---- bytes ----------------------------------------------------------------------------------- */
 
+/* Validates and records a byte of a line, other than its CRLF. Also copies the value of the first
+ * Authorization header, without its leading spaces. */
 static const char *add_to_line(struct http_framing *f, char c)
 {
     uint8_t byte = (uint8_t)c;
@@ -190,7 +194,9 @@ static const char *add_to_line(struct http_framing *f, char c)
     bool in_method = f->state == FRAMING_REQUEST_LINE && f->spaces == 0;
     bool in_name = f->state == FRAMING_HEADER && !f->has_name;
     if ((in_method || in_name) && !is_token(c)) {
-        if (f->line_bytes == 0 || c != (in_method ? ' ' : ':')) {
+        /* Only the delimiter may end the method or name, which must not be empty. */
+        const char delimiter = in_method ? ' ' : ':';
+        if (f->line_bytes == 0 || c != delimiter) {
             return in_method ? "an invalid method" : "an invalid header name";
         }
         f->has_name = in_name;
@@ -223,6 +229,7 @@ static void begin_line(struct http_framing *f)
     f->has_cr = f->has_name = f->in_authorization = false;
 }
 
+/* Processes one byte outside a body or chunk. A CR is held back until the next byte arrives. */
 static const char *feed_byte(struct http_framing *f, char c)
 {
     if (!f->has_cr) {
@@ -255,8 +262,9 @@ const char *http_framing_feed(struct http_framing *f, struct bytes in, size_t *l
                 return error;
             }
         }
-        bool begins = f->state == FRAMING_REQUEST_LINE && f->line_bytes + (uint32_t)f->has_cr == 0;
-        f->request_bytes = begins ? 0 : f->request_bytes + size;
+        bool is_between_requests =
+            f->state == FRAMING_REQUEST_LINE && f->line_bytes == 0 && !f->has_cr;
+        f->request_bytes = is_between_requests ? 0 : f->request_bytes + size;
         in = bytes_of(in.data + size, in.size - size);
     }
     return NULL;

@@ -22,19 +22,19 @@ struct http_framing {
         FRAMING_BODY,
         FRAMING_CHUNK_SIZE,
         FRAMING_CHUNK,
-        FRAMING_CHUNK_END,
-        FRAMING_TRAILER,
+        FRAMING_CHUNK_END, /* The CRLF after the data of a chunk. */
+        FRAMING_TRAILER,   /* The line after the last chunk, which must be empty. */
     } state;
     uint64_t left;          /* Bytes remaining in the body or chunk. */
     uint64_t request_bytes; /* Bytes received for the current request. */
-    /* Prefix of the current line. */
-    char line[64];
-    uint32_t line_bytes; /* Line length so far, excluding CR. */
-    uint32_t spaces;
-    uint64_t last_word; /* Last eight bytes of the line. */
-    uint32_t last_word_bytes;
-    bool has_cr;
-    bool has_name; /* The header's colon has been seen. */
+    /* The current line, which is never stored in full. */
+    char line[64];            /* Its prefix, NUL-terminated. */
+    uint32_t line_bytes;      /* Line length so far, excluding CR. */
+    uint32_t spaces;          /* Number of spaces in the line. */
+    uint64_t last_word;       /* Last eight bytes of the line. */
+    uint32_t last_word_bytes; /* Number of bytes since the last space. */
+    bool has_cr;              /* The previous byte was a CR. */
+    bool has_name;            /* The header's colon has been seen. */
     /* The request. */
     uint32_t headers_count;
     bool is_1_0, may_have_body, has_length, is_chunked, has_host;

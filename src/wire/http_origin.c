@@ -28,6 +28,7 @@ bool http_is_cross_origin(const struct http_origin_headers *headers)
     return headers->origin.data != NULL && !origin_matches_host(headers->origin, headers->host);
 }
 
+/* Returns true if name is in a space-separated list. Ignores case. */
 static bool list_contains(const char *names, const char *name)
 {
     size_t size = strlen(name);
@@ -52,7 +53,7 @@ bool http_host_is_known(struct bytes host, const char *names)
     }
     memcpy(name, host.data != NULL ? host.data : (const uint8_t *)"", host.size);
     name[host.size] = 0;
-    if (name[0] == '[') {
+    if (name[0] == '[') { /* An IPv6 address, possibly followed by a port. */
         name[strcspn(name, "]")] = 0;
         return inet_pton(AF_INET6, name + 1, address) == 1;
     }
@@ -61,6 +62,7 @@ bool http_host_is_known(struct bytes host, const char *names)
         size--; /* Ignore a trailing dot. */
     }
     name[size] = 0;
+    /* A browser always sends a host name, so a request without one cannot be a rebinding attack. */
     return size == 0 || inet_pton(AF_INET, name, address) == 1 ||
            list_contains("localhost", name) || list_contains(names, name);
 }

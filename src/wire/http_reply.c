@@ -1,10 +1,10 @@
 #include "wire/http_reply.h"
 
-enum { STATUS_MAX = 999 };
+enum { REPLY_FIELDS = 3, STATUS_MAX = 999 };
 
 void write_http_reply(struct buffer *out, const struct http_reply *reply)
 {
-    write_array(out, 3);
+    write_array(out, REPLY_FIELDS);
     write_u64(out, (uint64_t)reply->status);
     if (reply->fields.size > 0) {
         write_raw(out, reply->fields);
@@ -17,7 +17,7 @@ void write_http_reply(struct buffer *out, const struct http_reply *reply)
 enum err read_http_reply(struct bytes from, struct http_reply *out)
 {
     struct reader r = reader_of(from);
-    read_array_of(&r, 3);
+    read_array_of(&r, REPLY_FIELDS);
     out->status = (int)read_u32_max(&r, STATUS_MAX);
     out->fields = read_raw(&r);
     out->body = read_str_or_bin(&r, UINT32_MAX);

@@ -6,13 +6,13 @@
 #include "wire/head.h"
 #include "wire/writer.h"
 
-enum { HEADER_BYTES_MAX = 5 };
+enum { HEADER_BYTES_MAX = 5 }; /* A code and a 32-bit count. */
 
 /* Counts the top-level values. Unlike a reader, this function accepts any nesting depth. */
 static uint64_t count_values(const uint8_t *at, const uint8_t *end)
 {
     uint64_t count = 0;
-    uint64_t nested_left = 0;
+    uint64_t nested_left = 0; /* Values still to come within the current top-level value. */
     while (at != end) {
         struct head head;
         enum err err = head_parse(at, end, &head);
@@ -41,6 +41,7 @@ struct open_map map_begin(struct buffer *out)
 void map_end(struct open_map map)
 {
     struct buffer *out = map.out;
+    /* The contents begin after the byte that map_begin() has reserved. */
     const size_t begin = map.header_offset + 1, end = out->size;
     uint64_t values = count_values(out->data + begin, out->data + end);
     ASSERT(values % 2 == 0);

@@ -15,7 +15,9 @@ enum {
     MEMBERSHIP_FIELDS = 4,
     MEMBER_FIELDS = 7,
     INVITATION_FIELDS = 6,
-    REMOVED_FIELDS = 3
+    REMOVED_FIELDS = 3,
+    ROSTER_FIELDS = 3,
+    JOIN_DATA_FIELDS = 3,
 };
 enum vote { VOTE_NONE, VOTE_LATER, VOTE_NOW };
 
@@ -84,6 +86,7 @@ void membership_encode(const struct membership *m, struct buffer *out)
 
 /* ---- decoding ------------------------------------------------------------------------------- */
 
+/* Leaves out unchanged if the hash is empty, so out must be zeroed. */
 static void read_hash(struct reader *r, uint8_t out[MEMBER_KEY_BYTES])
 {
     struct bytes hash = read_bin(r, MEMBER_KEY_BYTES);
@@ -108,6 +111,8 @@ static void read_member(struct reader *r, struct membership_member *out)
     read_hash(r, out->token);
 }
 
+/* Reads the members, whose IDs and names must be present and unique. A member is counted only after
+ * the check, so that the lookups find only earlier ones. read_invited() does the same. */
 static void read_members(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
@@ -178,6 +183,7 @@ enum err membership_decode(struct bytes payload, struct membership *out)
     *out = (struct membership){0};
     uint32_t fields = read_array(&r);
     uint64_t version = read_u64(&r);
+    /* The version is checked first, because another version may have another number of fields. */
     if (r.err == ERR_OK && version != MEMBERSHIP_VERSION) {
         return ERR_VERSION;
     }
@@ -198,7 +204,7 @@ enum err membership_decode(struct bytes payload, struct membership *out)
 
 void roster_encode(const struct roster *roster, struct buffer *out)
 {
-    write_array(out, 3);
+    write_array(out, ROSTER_FIELDS);
     write_u64(out, roster->pos.term);
     write_u64(out, roster->pos.index);
     membership_encode(&roster->members, out);
@@ -207,7 +213,7 @@ void roster_encode(const struct roster *roster, struct buffer *out)
 enum err roster_decode(struct bytes encoded, struct roster *out)
 {
     struct reader r = reader_of(encoded);
-    read_array_of(&r, 3);
+    read_array_of(&r, ROSTER_FIELDS);
     out->pos.term = read_u64(&r);
     out->pos.index = read_u64(&r);
     struct bytes members = read_raw(&r);
@@ -220,7 +226,7 @@ enum err roster_decode(struct bytes encoded, struct roster *out)
 
 void join_data_encode(const struct join_data *data, struct buffer *out)
 {
-    write_array(out, 3);
+    write_array(out, JOIN_DATA_FIELDS);
     write_u64(out, data->cluster_id);
     write_raw(out, data->initial_members);
     write_raw(out, data->roster);
@@ -230,7 +236,7 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out)
 {
     struct reader r = reader_of(encoded);
     struct roster scratch;
-    read_array_of(&r, 3);
+    read_array_of(&r, JOIN_DATA_FIELDS);
     out->cluster_id = read_u64(&r);
     out->initial_members = read_raw(&r);
     out->roster = read_raw(&r);
@@ -246,7 +252,7 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out)
     return e == ERR_OK && out->cluster_id == 0 ? ERR_INVALID : e;
 }
 
-/* ---- Lookups --------------------------------------------------------------------------------- */
+/* ---- Checks and lookups ---------------------------------------------------------------------- */
 
 enum err membership_check_name(const char *name, struct errmsg *errmsg)
 {
@@ -269,12 +275,6 @@ void membership_to_raft(const struct membership *m, struct raft_members *out)
     for (uint32_t i = 0; i < m->count; i++) {
         out->at[i] = (struct raft_member){.id = m->at[i].id, .voter = m->at[i].voter};
     }
-}
-
-void membership_set_key(struct membership_member *m, const uint8_t *key)
-{
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    memcpy(m->key, key != NULL ? key : none, sizeof m->key);
 }
 
 bool membership_has_key(const struct membership_member *m, const uint8_t *key)
@@ -317,6 +317,7 @@ const struct membership_invitation *membership_find_invitation(const struct memb
 const struct membership_invitation *membership_find_token(const struct membership *m,
                                                           const uint8_t hash[MEMBER_KEY_BYTES])
 {
+    /* Neither loop ends early, so that the time does not reveal how much of a token matches. */
     const struct membership_invitation *found = NULL;
     for (uint32_t i = 0; i < m->invited_count; i++) {
         uint8_t differs = 0;
@@ -325,6 +326,7 @@ const struct membership_invitation *membership_find_token(const struct membershi
         }
         found = differs == 0 ? &m->invited[i] : found;
     }
+    /* A hash of zeros must not match an invitation that has no token. */
     return found != NULL && membership_has_token(found) ? found : NULL;
 }
 
@@ -381,6 +383,12 @@ bool membership_name_was_removed(const struct membership *m, const char *name)
 }
 
 /* ---- Updates --------------------------------------------------------------------------------- */
+
+void membership_set_key(struct membership_member *m, const uint8_t *key)
+{
+    static const uint8_t none[MEMBER_KEY_BYTES];
+    memcpy(m->key, key != NULL ? key : none, sizeof m->key);
+}
 
 void membership_record_removal(struct membership *m, struct membership_removed removed)
 {

@@ -51,7 +51,7 @@ struct membership_invitation {
 
 struct membership_removed {
     raft_id id;
-    uint64_t name; /* XXH3 */
+    uint64_t name; /* XXH3 hash of the name. */
     uint64_t key;  /* First 64 bits of the key hash; used only to deny access. 0: no key. */
 };
 
@@ -91,8 +91,9 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out);
 
 /* Validates a node name. Errors: INVALID. */
 enum err membership_check_name(const char *name, struct errmsg *errmsg);
+/* Extracts the IDs and voter flags, which are all that the Raft core needs. */
 void membership_to_raft(const struct membership *m, struct raft_members *out);
-/* key may be NULL to indicate no key. */
+/* These set and compare the hash of a member's public key. A NULL key stands for no key. */
 void membership_set_key(struct membership_member *m, const uint8_t *key);
 bool membership_has_key(const struct membership_member *m, const uint8_t *key);
 /* These return NULL if there is no match. */

@@ -70,6 +70,7 @@ static void join_lines(char *text)
     *to = 0;
 }
 
+/* Returns a cause or remedy as one line of at most PROBLEM_TEXT_BYTES_MAX. The caller frees it. */
 __attribute__((format(printf, 1, 0))) static char *format_text(const char *format, va_list args)
 {
     static const char ellipsis[] = "...";
@@ -162,17 +163,18 @@ const struct problem *problems_find_critical(const struct problems *list)
 
 void problems_assess(struct problems *list, bool is_leader)
 {
-    /* The apps of a follower that is not ready fail as a consequence, and cannot see whether their
-     * work runs elsewhere. The other nodes report it if it does not. */
-    const bool is_disabled = !is_leader && problems_find_critical(list) != NULL;
+    /* On a follower that is not ready, apps fail as a consequence, and cannot see whether their
+     * work runs elsewhere. Their errors therefore count only as a loss of redundancy. If the work
+     * is down, the other nodes report that. */
+    const bool is_unready_follower = !is_leader && problems_find_critical(list) != NULL;
     for (uint32_t i = 0; i < list->count; i++) {
         struct problem *p = &list->at[i];
         const unsigned flags = problem_kinds[p->code].flags;
+        const bool affects_only_follower = ((flags & PROBLEM_FLAG_LOCAL) != 0 && !is_leader) ||
+                                           (p->severity == SEVERITY_ERROR && is_unready_follower);
         if (p->severity == SEVERITY_WARNING) {
             p->impact = IMPACT_NONE;
-        } else if ((flags & PROBLEM_FLAG_REDUNDANCY) != 0 ||
-                   ((flags & PROBLEM_FLAG_LOCAL) != 0 && !is_leader) ||
-                   (p->severity == SEVERITY_ERROR && is_disabled)) {
+        } else if ((flags & PROBLEM_FLAG_REDUNDANCY) != 0 || affects_only_follower) {
             p->impact = IMPACT_REDUNDANCY;
         } else {
             p->impact = IMPACT_WORK;
@@ -222,6 +224,7 @@ void problem_index_init(struct problem_index *index, const struct problems *list
 const struct problem *problem_index_find(const struct problem_index *index,
                                          const struct problem *key)
 {
+    /* The search finds the first entry that is not less than the key. */
     uint32_t low = 0;
     uint32_t high = index->count;
     while (low < high) {

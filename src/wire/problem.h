@@ -42,6 +42,7 @@ enum impact {
 };
 const char *impact_name(enum impact impact);
 
+/* One row of the table in problem_codes.def. */
 struct problem_kind {
     const char *code;
     enum severity severity;
@@ -53,7 +54,8 @@ extern const struct problem_kind problem_kinds[PROBLEM_COUNT];
 
 /* Returns PROBLEM_COUNT if the name is unknown. */
 enum problem_code problem_find_code(const char *name);
-/* Returns true if the table of problems declares `later` as a direct successor of `earlier`. */
+/* Returns true if problem_codes.def declares `later` as a direct successor of `earlier`, that is,
+ * as a problem that replaces or hides it. */
 bool problem_is_successor(enum problem_code later, enum problem_code earlier);
 
 /* A longer cause or remedy is shortened and ends with an ellipsis. */

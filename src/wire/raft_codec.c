@@ -16,6 +16,7 @@
 #include "base/assert.h"
 #include "wire/entry.h"
 #include "wire/reader.h"
+#include "wire/rpc.h"
 #include "wire/writer.h"
 
 /* Array length of each message. The common fields are type, from, to, term and cluster_time_us. */
@@ -31,7 +32,9 @@ enum {
 };
 
 /* Covers the array header, 14 integers of up to 9 bytes, and 51 bytes for an exit proof. */
-enum { MESSAGE_HEAD_BYTES_MAX = 192, ENTRY_HEAD_BYTES_MAX = 9 + 5 };
+enum { MESSAGE_HEAD_BYTES_MAX = 192 };
+/* Covers the term of an entry and the header of its body. */
+enum { ENTRY_HEAD_BYTES_MAX = 9 + 5 };
 
 size_t raft_message_overhead_bytes(const struct raft_message *m)
 {
@@ -364,6 +367,7 @@ static void read_fields(struct reader *r, struct raft_decoded *out)
     }
 }
 
+/* Empties the message and releases its frame, but keeps the arrays for reuse. */
 static void reset_decoded(struct raft_decoded *d)
 {
     slice_close(&d->frame);
@@ -418,6 +422,8 @@ void raft_decoded_close(struct raft_decoded *d)
     *d = (struct raft_decoded){0};
 }
 
+/* ---- classifying frames ---- */
+
 /* Every frame is an array of at most 15 elements (a MessagePack fixarray) that starts with a small
  * integer. Each takes one byte, so the second byte of a frame is its type. */
 static bool has_type_byte(struct bytes frame)
@@ -430,8 +436,7 @@ enum peer_frame peer_frame_classify(struct bytes frame)
     if (!has_type_byte(frame)) {
         return PEER_FRAME_UNKNOWN;
     }
-    /* MessagePack-RPC uses 0 for a request, 1 for a response and 2 for a notification. */
-    if (frame.data[1] <= 2) {
+    if (frame.data[1] <= RPC_NOTIFY) { /* The highest type of MessagePack-RPC. */
         return PEER_FRAME_RPC;
     }
     return raft_frame_type(frame) != RAFT_MESSAGE_COUNT ? PEER_FRAME_RAFT : PEER_FRAME_UNKNOWN;

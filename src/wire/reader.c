@@ -78,12 +78,15 @@ static inline bool expect_head(struct reader *r, enum wire_type type, struct hea
     return true;
 }
 
-/* Fast path for a header whose code is first_code + N and whose number has 2^N bytes, where N is
- * less than `codes`. Consumes nothing unless it returns true. */
+/* Fast path for a family of `codes` consecutive codes, such as uint 8 to uint 64, in which the code
+ * first_code + N is followed by a number of 2^N bytes. Consumes nothing unless it returns true. */
 static inline bool read_number_head(struct reader *r, uint8_t first_code, uint32_t codes,
                                     uint64_t *out)
 {
-    uint32_t n = r->at != r->end ? (uint32_t)*r->at - first_code : codes;
+    if (r->at == r->end) {
+        return false;
+    }
+    uint32_t n = (uint32_t)*r->at - first_code; /* A lower code wraps around to a large number. */
     if (n >= codes || reader_left(r) <= 1U << n) {
         return false;
     }
@@ -106,9 +109,9 @@ bool read_bool(struct reader *r)
 
 uint64_t read_u64(struct reader *r)
 {
-    enum { CODE_UINT_8 = 0xcc };
+    enum { CODE_UINT_8 = 0xcc, UINT_CODES = 4 };
     uint64_t value;
-    if (read_number_head(r, CODE_UINT_8, 4, &value)) {
+    if (read_number_head(r, CODE_UINT_8, UINT_CODES, &value)) {
         return value;
     }
     struct head h;
@@ -131,7 +134,8 @@ int64_t read_i64(struct reader *r)
     if (!read_head(r, &h)) {
         return 0;
     }
-    if (h.type != WIRE_INT && (h.type != WIRE_UINT || h.argument > INT64_MAX)) {
+    const bool fits = h.type == WIRE_INT || (h.type == WIRE_UINT && h.argument <= INT64_MAX);
+    if (!fits) {
         reader_fail(r, ERR_INVALID);
         return 0;
     }
@@ -183,9 +187,9 @@ struct bytes read_str(struct reader *r, size_t max_bytes)
 
 struct bytes read_bin(struct reader *r, size_t max_bytes)
 {
-    enum { CODE_BIN_8 = 0xc4 };
+    enum { CODE_BIN_8 = 0xc4, BIN_CODES = 3 };
     uint64_t size_bytes;
-    if (read_number_head(r, CODE_BIN_8, 3, &size_bytes)) {
+    if (read_number_head(r, CODE_BIN_8, BIN_CODES, &size_bytes)) {
         return read_body(r, size_bytes, max_bytes);
     }
     struct head h;

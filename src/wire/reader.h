@@ -47,6 +47,7 @@ struct reader {
 
 static inline struct reader reader_of(struct bytes input)
 {
+    /* Empty input may have a NULL pointer, on which arithmetic is undefined. */
     const uint8_t *end = input.size == 0 ? input.data : input.data + input.size;
     return (struct reader){.at = input.data, .end = end, .err = ERR_OK};
 }
@@ -79,6 +80,7 @@ struct bytes read_str_or_bin(struct reader *r, size_t max_bytes);
 void read_text(struct reader *r, char *out, size_t capacity);
 /* Reads exactly size_bytes of binary data. */
 void read_fixed_bin(struct reader *r, void *out, size_t size_bytes);
+/* These read a header, and return the number of elements or pairs that follow it. */
 uint32_t read_array(struct reader *r);
 uint32_t read_map(struct reader *r);
 /* Fails with ERR_INVALID unless the array has exactly count elements. */

@@ -69,7 +69,8 @@ const char *reason_code_of(enum err code, struct bytes details, char own[REASON_
     }
     memcpy(own, name.data, name.size);
     own[name.size] = 0;
-    /* A code such as "timeout" would make clients repeat the command. */
+    /* A state machine must not use one of the built-in codes, because a code such as "timeout"
+     * would make clients repeat the command. */
     const bool is_own = strspn(own, allowed) == name.size && err_from_name(own) == ERR_COUNT;
     return is_own ? own : err_name(code);
 }

@@ -24,7 +24,9 @@ static void ascend(struct rpc_scan *s)
     }
 }
 
-/* Advances past a scalar or into a container. */
+/* Advances past a scalar or into a container, and adds to the weighted count of values. The header
+ * of a container adds 1 for each child. A child that is a container later adds the rest of its
+ * weight. */
 static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_bytes,
                         uint32_t max_depth)
 {
@@ -60,6 +62,7 @@ enum err rpc_scan(struct rpc_scan *s, struct bytes input, size_t max_bytes, uint
     ASSERT(max_depth > 0);
     ASSERT(max_depth <= READER_DEPTH_MAX);
     ASSERT(max_bytes <= UINT32_MAX);
+    /* The depth is 0 both before the first header and after the last one. */
     while (s->position == 0 || s->depth > 0) {
         if (s->position >= input.size) { /* A string may extend past the available input. */
             return ERR_TRUNCATED;
@@ -78,7 +81,7 @@ enum err rpc_scan(struct rpc_scan *s, struct bytes input, size_t max_bytes, uint
         }
         ascend(s);
     }
-    if (s->position > input.size) {
+    if (s->position > input.size) { /* The last value is a string that is still incomplete. */
         return ERR_TRUNCATED;
     }
     *size = s->position;
@@ -102,7 +105,9 @@ enum err rpc_decode(struct bytes message, struct rpc_message *out)
     *out = (struct rpc_message){0};
     uint32_t fields = read_array(&r);
     out->type = (enum rpc_type)read_u32_max(&r, RPC_NOTIFY);
-    if (r.err == ERR_OK && fields != (out->type == RPC_NOTIFY ? NOTIFY_FIELDS : REQUEST_FIELDS)) {
+    /* A response has as many fields as a request. */
+    const uint32_t expected_fields = out->type == RPC_NOTIFY ? NOTIFY_FIELDS : REQUEST_FIELDS;
+    if (r.err == ERR_OK && fields != expected_fields) {
         reader_fail(&r, ERR_INVALID);
     }
     if (out->type != RPC_NOTIFY) {
@@ -129,7 +134,8 @@ bool rpc_peek_request_id(struct bytes input, uint32_t *msgid)
 
 bool rpc_is_nil(struct bytes value)
 {
-    return value.size == 0 || (value.size == 1 && value.data[0] == 0xc0);
+    enum { CODE_NIL = 0xc0 };
+    return value.size == 0 || (value.size == 1 && value.data[0] == CODE_NIL);
 }
 
 static void write_params(struct buffer *out, struct bytes params)
@@ -194,6 +200,7 @@ void rpc_write_error(struct buffer *out, uint32_t msgid, const struct rpc_error 
     write_nil(out);
 }
 
+/* Reads one key and value of an error map, and skips both if the key is unknown. */
 static void read_error_pair(struct reader *r, struct rpc_error *out)
 {
     if (reader_peek(r) != WIRE_STR) {
@@ -237,5 +244,6 @@ enum err rpc_error_code(const struct rpc_error *error)
             return (enum err)e;
         }
     }
+    /* A state machine's own code comes with the error table that contains it (reason.h). */
     return error->data.size > 0 ? ERR_REJECTED : ERR_INVALID;
 }

@@ -14,8 +14,9 @@ struct bytes view_get(struct bytes map, const char *key)
     uint32_t count = read_map(&r);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes name = read_raw(&r), value = read_raw(&r);
-        struct reader n = reader_of(name);
-        if (r.err == ERR_OK && bytes_is(read_str_or_bin(&n, name.size), key) && n.err == ERR_OK) {
+        struct reader name_reader = reader_of(name);
+        if (r.err == ERR_OK && bytes_is(read_str_or_bin(&name_reader, name.size), key) &&
+            name_reader.err == ERR_OK) {
             return value;
         }
     }
@@ -34,6 +35,7 @@ uint64_t view_as_u64(struct bytes value)
     enum wire_type type = reader_peek(&r);
     if (type == WIRE_FLOAT) {
         double number = read_f64(&r);
+        /* The conversion is undefined outside the range of uint64_t, which ends above 1e19. */
         return number >= 0 && number < 1e19 ? (uint64_t)number : 0;
     }
     return type == WIRE_UINT ? read_u64(&r) : 0;

@@ -13,7 +13,7 @@ struct bytes view_get(struct bytes map, const char *key);
 bool view_is_nil(struct bytes value);
 
 uint64_t view_u64(struct bytes map, const char *key);
-/* Decodes a value as an unsigned integer. */
+/* Decodes a value as an unsigned integer. Also accepts a float, and drops its fraction. */
 uint64_t view_as_u64(struct bytes value);
 bool view_bool(struct bytes map, const char *key);
 /* Copies a string field into out, truncating if necessary. Returns out. */

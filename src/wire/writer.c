@@ -6,6 +6,7 @@
 
 #include "base/assert.h"
 
+/* Output callback for msgpack-c. It calls buffer_reserve() only if the buffer must grow. */
 static inline int append(void *buffer, const char *data, size_t size_bytes)
 {
     struct buffer *b = buffer;
