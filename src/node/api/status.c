@@ -157,7 +157,7 @@ static void put_stuck(const struct node *n, struct buffer *out)
 /* Writes the last detected divergence, or nil. */
 static void put_divergence(const struct node *n, struct buffer *out)
 {
-    const struct hash_check *check = &n->hash_check;
+    const struct hash_check_result *check = &n->hash_check.result;
     write_text(out, "diverged");
     if (check->diverged_index == 0) {
         write_nil(out);
@@ -171,7 +171,7 @@ static void put_divergence(const struct node *n, struct buffer *out)
     for (uint32_t i = 0; i < check->diverged_count; i++) {
         write_text(out, members_name(n, check->diverged[i]));
     }
-    write_text_field(out, "message", check->text);
+    write_text_field(out, "message", n->hash_check.text);
     map_end(map);
 }
 

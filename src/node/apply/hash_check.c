@@ -6,7 +6,6 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -14,7 +13,7 @@
 enum { CHECK_INTERVAL_US = 10000000, REPLY_TIMEOUT_US = 2000000 };
 
 static void start_check(struct node *n, raft_index index);
-static void clear_replies(struct hash_check *h);
+static void end_check(struct hash_check *h);
 
 /* ---- sums ----------------------------------------------------------------------------------- */
 
@@ -54,28 +53,40 @@ void hash_check_update(struct node *n, struct bytes machine, struct state_hash b
     add_to_sum(&n->hash_check.sums, machine, state_hash_subtract(state_hash(n->state), before));
 }
 
-static void encode_sums(const struct node *n, struct buffer *out)
+static void write_sum(struct buffer *out, const char *name, struct state_hash hash)
+{
+    write_array(out, 3);
+    write_text(out, name);
+    write_u64(out, hash.hi);
+    write_u64(out, hash.lo);
+}
+
+/* Encodes the current sums. A zero sum is omitted: it remains from a removed state machine, which
+ * a node that started from a later snapshot does not list. */
+static struct slice encode_sums(const struct node *n)
 {
     const struct machine_sums *s = &n->hash_check.sums;
-    struct state_hash all = state_hash(n->state);
-    uint32_t machines = 0; /* State machines with data. */
+    uint32_t machines = 0;
     for (size_t i = 0; i < s->count; i++) {
         machines += !is_zero(s->list[i].hash);
     }
-    write_array(out, machines + 1);
-    write_array(out, 3);
-    write_text(out, "");
-    write_u64(out, all.hi);
-    write_u64(out, all.lo);
+    struct buffer out = {0};
+    write_array(&out, 1 + machines);
+    write_sum(&out, "", state_hash(n->state));
     for (size_t i = 0; i < s->count; i++) {
-        if (is_zero(s->list[i].hash)) {
-            continue;
+        if (!is_zero(s->list[i].hash)) {
+            write_sum(&out, s->list[i].name, s->list[i].hash);
         }
-        write_array(out, 3);
-        write_text(out, s->list[i].name);
-        write_u64(out, s->list[i].hash.hi);
-        write_u64(out, s->list[i].hash.lo);
     }
+    const struct slice sums = slice_copy(buffer_bytes(&out));
+    buffer_close(&out);
+    return sums;
+}
+
+/* Returns the slot in the ring of checkpoints for this index. It may hold another checkpoint. */
+static struct hash_check_point *checkpoint_slot(struct hash_check *h, raft_index index)
+{
+    return &h->points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
 }
 
 void hash_check_on_applied(struct node *n, raft_index index)
@@ -84,13 +95,9 @@ void hash_check_on_applied(struct node *n, raft_index index)
         return;
     }
     sessions_flush(&n->sessions);
-    struct hash_check_point *p =
-        &n->hash_check.points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
-    struct buffer sums = {0};
-    encode_sums(n, &sums);
+    struct hash_check_point *p = checkpoint_slot(&n->hash_check, index);
     slice_close(&p->sums);
-    *p = (struct hash_check_point){.index = index, .sums = slice_copy(buffer_bytes(&sums))};
-    buffer_close(&sums);
+    *p = (struct hash_check_point){.index = index, .sums = encode_sums(n)};
 }
 
 /* ---- Snapshot restore ------------------------------------------------------------------------ */
@@ -100,17 +107,24 @@ void hash_check_restore_begin(struct node *n)
     n->hash_check.restoring.count = 0;
 }
 
+/* Returns the state machine that owns a state key, or an empty name. The keys are laid out as
+ * DATA name 0x00 path for its data, and SYSTEM SOURCES name for its source; see machine.h. */
+static struct bytes machine_of_key(struct bytes key)
+{
+    if (key.size > 1 && key.data[0] == MACHINES_KEY_DATA) {
+        const uint8_t *name = key.data + 1;
+        const uint8_t *end = memchr(name, 0, key.size - 1);
+        return bytes_of(name, end != NULL ? (size_t)(end - name) : 0);
+    }
+    if (key.size > 2 && key.data[0] == MACHINES_KEY_SYSTEM && key.data[1] == MACHINES_KEY_SOURCES) {
+        return bytes_of(key.data + 2, key.size - 2);
+    }
+    return (struct bytes){0};
+}
+
 void hash_check_restore_pair(struct node *n, struct bytes key, struct state_hash before)
 {
-    struct bytes machine = {0};
-    if (key.size > 1 && key.data[0] == MACHINES_KEY_DATA) {
-        const uint8_t *end = memchr(key.data + 1, 0, key.size - 1);
-        machine = bytes_of(key.data + 1, end != NULL ? (size_t)(end - key.data) - 1 : 0);
-    } else if (key.size > 2 && key.data[0] == MACHINES_KEY_SYSTEM &&
-               key.data[1] == MACHINES_KEY_SOURCES) {
-        machine = bytes_of(key.data + 2, key.size - 2);
-    }
-    add_to_sum(&n->hash_check.restoring, machine,
+    add_to_sum(&n->hash_check.restoring, machine_of_key(key),
                state_hash_subtract(state_restore_hash(n->state), before));
 }
 
@@ -118,11 +132,11 @@ void hash_check_restore_end(struct node *n)
 {
     struct machine_sums old = n->hash_check.sums;
     n->hash_check.sums = n->hash_check.restoring;
-    n->hash_check.restoring = old;
+    n->hash_check.restoring = old; /* The next restore reuses the list. */
     /* The running check and the last result describe the old state. */
-    clear_replies(&n->hash_check);
+    end_check(&n->hash_check);
     if (hash_check_has_diverged(n, n->id)) {
-        n->hash_check.diverged_index = n->hash_check.diverged_count = 0;
+        n->hash_check.result.diverged_index = n->hash_check.result.diverged_count = 0;
     }
     for (int i = 0; i < HASH_CHECK_POINTS; i++) { /* Discard the old state's checkpoints. */
         slice_close(&n->hash_check.points[i].sums);
@@ -135,8 +149,7 @@ void hash_check_restore_end(struct node *n)
 /* Returns this node's sums at index, or an empty slice if they are unavailable. */
 static struct slice sums_at(struct node *n, raft_index index)
 {
-    const struct hash_check_point *p =
-        &n->hash_check.points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
+    const struct hash_check_point *p = checkpoint_slot(&n->hash_check, index);
     if (index == 0 || node_may_diverge_at(n, index) || node_is_installing_snapshot(n)) {
         return (struct slice){0};
     }
@@ -146,11 +159,7 @@ static struct slice sums_at(struct node *n, raft_index index)
     if (index != n->apply.last_applied) {
         return (struct slice){0};
     }
-    struct buffer now = {0};
-    encode_sums(n, &now);
-    struct slice sums = slice_copy(buffer_bytes(&now));
-    buffer_close(&now);
-    return sums;
+    return encode_sums(n);
 }
 
 /* Compares the first sum, the hash of the whole state. */
@@ -162,13 +171,15 @@ static bool is_same_state(struct bytes a, struct bytes b)
     return bytes_equal(read_raw(&x), read_raw(&y));
 }
 
-/* Finds the first state machine whose hash differs, or "" if there is none. */
+/* Finds the first position at which the sums of the state machines differ. Returns the name that
+ * `a` has there, or that of `b` if `a` has ended, or "" if there is no difference. */
 static void find_diverged_machine(struct bytes a, struct bytes b,
                                   char out[ENTRY_MACHINE_NAME_MAX + 1])
 {
     struct reader x = reader_of(a), y = reader_of(b);
     uint32_t count_x = read_array(&x), count_y = read_array(&y);
     out[0] = 0;
+    /* Skip the hash of the whole state. */
     read_skip(&x);
     read_skip(&y);
     for (uint32_t i = 1; i < count_x || i < count_y; i++) {
@@ -197,13 +208,13 @@ void hash_check_write_reply(struct node *n, struct bytes params, struct buffer *
 
 const char *node_divergence(const struct node *n)
 {
-    return n->hash_check.diverged_index != 0 ? n->hash_check.text : NULL;
+    return n->hash_check.result.diverged_index != 0 ? n->hash_check.text : NULL;
 }
 
 bool hash_check_has_diverged(const struct node *n, raft_id id)
 {
-    for (uint32_t i = 0; i < n->hash_check.diverged_count; i++) {
-        if (n->hash_check.diverged[i] == id) {
+    for (uint32_t i = 0; i < n->hash_check.result.diverged_count; i++) {
+        if (n->hash_check.result.diverged[i] == id) {
             return true;
         }
     }
@@ -214,45 +225,48 @@ static void format_divergence(struct node *n)
 {
     struct hash_check *h = &n->hash_check;
     struct buffer names = {0};
-    for (uint32_t i = 0; i < h->diverged_count; i++) {
-        buffer_add_format(&names, "%s%s", i > 0 ? ", " : "", members_name(n, h->diverged[i]));
+    for (uint32_t i = 0; i < h->result.diverged_count; i++) {
+        buffer_add_format(&names, "%s%s", i > 0 ? ", " : "",
+                          members_name(n, h->result.diverged[i]));
     }
     snprintf(
         h->text, sizeof h->text,
         "after entry %" PRIu64
         " the state of %s differs from the majority%s%s; save a copy of its data directory and "
         "report the bug, then resync it: moonkeeper snapshot resync --endpoints ITS-CLIENT-ADDRESS",
-        h->diverged_index, buffer_text(&names), h->machine[0] != 0 ? ", in machine " : "",
-        h->machine);
+        h->result.diverged_index, buffer_text(&names),
+        h->result.machine[0] != 0 ? ", in machine " : "", h->result.machine);
     buffer_close(&names);
 }
 
-static void record_result(struct node *n, const struct hash_check *result)
+/* Returns true if both results report divergence of the same nodes. */
+static bool is_same_divergence(const struct hash_check_result *a, const struct hash_check_result *b)
+{
+    return a->diverged_index != 0 && b->diverged_index != 0 &&
+           a->diverged_count == b->diverged_count &&
+           memcmp(a->diverged, b->diverged, a->diverged_count * sizeof a->diverged[0]) == 0;
+}
+
+/* Stores a result, and logs a new or resolved divergence. */
+static void record_result(struct node *n, const struct hash_check_result *result)
 {
     struct hash_check *h = &n->hash_check;
-    bool unchanged =
-        h->diverged_index != 0 && result->diverged_index != 0 &&
-        h->diverged_count == result->diverged_count &&
-        memcmp(h->diverged, result->diverged, h->diverged_count * sizeof h->diverged[0]) == 0;
-    bool resolved = h->diverged_index != 0 && result->diverged_index == 0;
-    if (!unchanged) { /* Otherwise, keep the index of the first detection. */
-        h->diverged_index = result->diverged_index;
-    }
-    h->diverged_count = result->diverged_count;
-    memcpy(h->diverged, result->diverged, sizeof h->diverged);
-    text_copy(h->machine, sizeof h->machine, result->machine);
-    if (h->diverged_index != 0 && !unchanged) {
+    const struct hash_check_result previous = h->result;
+    h->result = *result;
+    if (is_same_divergence(&previous, result)) {
+        h->result.diverged_index = previous.diverged_index; /* Keep the first detection. */
+    } else if (result->diverged_index != 0) {
         format_divergence(n);
-        log_error(n->ports.log, h->text, log_u64("entry", h->diverged_index),
-                  log_text("machine", h->machine));
-    } else if (resolved) {
+        log_error(n->ports.log, h->text, log_u64("entry", result->diverged_index),
+                  log_text("machine", result->machine));
+    } else if (previous.diverged_index != 0) {
         log_info(n->ports.log, "state divergence resolved");
     }
 }
 
 void hash_check_on_result(struct node *n, raft_id from, struct bytes params)
 {
-    struct hash_check result = {0};
+    struct hash_check_result result = {0};
     struct reader r = reader_of(params);
     read_array_of(&r, 3);
     result.diverged_index = read_u64(&r);
@@ -263,13 +277,14 @@ void hash_check_on_result(struct node *n, raft_id from, struct bytes params)
     }
     if (reader_end(&r) == ERR_OK && from == raft_leader(n->raft)) {
         record_result(n, &result);
+        /* Verify the result before withdrawing, because the leader may lack a majority for it. */
         if (hash_check_has_diverged(n, n->id) && !divergence_is_active(&n->divergence)) {
             start_check(n, result.diverged_index);
         }
     }
 }
 
-static void broadcast_result(struct node *n, const struct hash_check *result)
+static void broadcast_result(struct node *n, const struct hash_check_result *result)
 {
     struct buffer params = {0};
     write_array(&params, 3);
@@ -325,7 +340,8 @@ static raft_index last_checkpoint(const struct node *n)
     return n->apply.last_applied - n->apply.last_applied % HASH_CHECK_INTERVAL;
 }
 
-static void clear_replies(struct hash_check *h)
+/* Ends the check in progress, if any. Replies that arrive later are ignored. */
+static void end_check(struct hash_check *h)
 {
     for (uint32_t i = 0; i < h->replies_count; i++) {
         slice_close(&h->replies[i].sums);
@@ -338,7 +354,7 @@ static void clear_replies(struct hash_check *h)
 static void publish_result(struct node *n, struct bytes expected)
 {
     struct hash_check *h = &n->hash_check;
-    struct hash_check result = {0};
+    struct hash_check_result result = {0};
     for (uint32_t i = 0; i < h->replies_count; i++) {
         struct bytes sums = slice_bytes(h->replies[i].sums);
         if (!is_same_state(sums, expected)) {
@@ -355,6 +371,8 @@ static void publish_result(struct node *n, struct bytes expected)
     }
 }
 
+/* Evaluates the replies. The leader announces the result, and any node withdraws if a majority of
+ * the voters agrees on a state other than its own. */
 static void finish_check(struct node *n)
 {
     struct hash_check *h = &n->hash_check;
@@ -369,7 +387,7 @@ static void finish_check(struct node *n)
     if (node_is_leader(n)) {
         publish_result(n, slice_bytes(common));
     }
-    clear_replies(h);
+    end_check(h);
     if (is_majority && differs) {
         divergence_on_detected(n);
     }
@@ -418,7 +436,7 @@ static raft_index choose_index(struct node *n)
 static void start_check(struct node *n, raft_index index)
 {
     struct hash_check *h = &n->hash_check;
-    clear_replies(h);
+    end_check(h);
     struct slice own = sums_at(n, index);
     if (own.size == 0) {
         index = last_checkpoint(n);
@@ -464,7 +482,7 @@ uint64_t hash_check_deadline(const struct node *n)
 
 void hash_check_close(struct node *n)
 {
-    clear_replies(&n->hash_check);
+    end_check(&n->hash_check);
     for (int i = 0; i < HASH_CHECK_POINTS; i++) {
         slice_close(&n->hash_check.points[i].sums);
     }

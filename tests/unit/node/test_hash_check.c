@@ -38,7 +38,7 @@ static void divergence_is_reported_everywhere_and_repaired_by_resync(void **ctx)
     write_entries(c, 20);
     assert_true(cluster_run(c, 25 * SECOND));
     for (uint32_t i = 0; i < 3; i++) {
-        assert_int_equal(node_of(c, i)->hash_check.diverged_index, 0);
+        assert_int_equal(node_of(c, i)->hash_check.result.diverged_index, 0);
     }
     for (uint32_t victim = 0; victim < 3; victim++) { /* Includes the leader. */
         raft_index index = node_last_applied(node_of(c, victim));
@@ -46,7 +46,7 @@ static void divergence_is_reported_everywhere_and_repaired_by_resync(void **ctx)
         cluster_run(c, 25 * SECOND);
         assert_safe(c);
         for (uint32_t i = 0; i < 3; i++) {
-            const struct hash_check *a = &node_of(c, i)->hash_check;
+            const struct hash_check_result *a = &node_of(c, i)->hash_check.result;
             assert_int_equal(a->diverged_index, index);
             assert_string_equal(a->machine, "kv");
             assert_int_equal(a->diverged_count, 1);
@@ -55,7 +55,7 @@ static void divergence_is_reported_everywhere_and_repaired_by_resync(void **ctx)
         assert_int_equal(rig_call(c, victim, "snapshot_resync", "[]").err, ERR_OK);
         assert_true(cluster_run(c, 40 * SECOND));
         for (uint32_t i = 0; i < 3; i++) {
-            assert_int_equal(node_of(c, i)->hash_check.diverged_index, 0);
+            assert_int_equal(node_of(c, i)->hash_check.result.diverged_index, 0);
             assert_int_equal(node_of(c, i)->stuck.at, 0);
         }
         write_entries(c, 1);
