@@ -12,7 +12,7 @@
 #include "wire/writer.h"
 
 enum {
-    SLICE_US = 1000,
+    SLICE_US_MIN = 1000,
     SLICE_US_MAX = 25000,
     READ_BYTES_MAX = 1 << 20,
 };
@@ -24,7 +24,7 @@ void apply_close(struct node *n)
     outcomes_close(&n->apply.outcomes);
 }
 
-/* ---- Applying an entry ----------------------------------------------------------------------- */
+/* ---- Fencing token and derived state --------------------------------------------------------- */
 
 static const uint8_t fencing_key[] = {MACHINES_KEY_SYSTEM, 'f'};
 
@@ -55,6 +55,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     sessions_reset_cache(&n->sessions);
     cluster_version_reload(n);
     quota_load(n);
+    /* In the two notifications below, an empty name stands for all state machines. */
     users_machine_changed(n, (struct bytes){0});
     catch_up_limit_replay(n, last_applied);
     hook_events_machine_changed(n, (struct bytes){0});
@@ -65,9 +66,11 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     n->snapshot_take.is_history_unsaved = true;
     n->apply.cluster_time_ms = meta->cluster_time_ms;
     n->apply.wall_ms = meta->wall_ms;
-    n->apply.fencing_token = 0;
+    n->apply.fencing_token = 0; /* The new state may have no token. */
     apply_load_fencing_token(n);
 }
+
+/* ---- Applying an entry ----------------------------------------------------------------------- */
 
 static struct machine_position machine_at(struct raft_pos pos, const struct entry *e)
 {
@@ -116,6 +119,9 @@ static enum err update_user_leases(struct node *n, const struct machine_command 
 
 #define SKIPPED_MESSAGE "an operator skipped this log entry because no node could apply it"
 
+/* Checks the fence and the permissions of a command, and passes it to its state machine. The result
+ * is left in apply.result. ERR_IO is a failure of this node; any other error is the outcome on
+ * every node. */
 static enum err run_command(struct node *n, struct raft_pos pos, const struct entry *e,
                             struct errmsg *errmsg)
 {
@@ -125,7 +131,7 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     };
     struct entry_origin origin;
     command.payload = entry_command(e->payload, &origin);
-    /* State machines rely on meta.fence being a leadership token. */
+    /* State machines take meta.fence for a leadership token, so the token of a lock is withheld. */
     command.fence = origin.fence_key.size == 0 ? origin.fence : 0;
     command.user = origin.is_admin ? (struct bytes){0} : origin.user;
     command.admin = origin.is_admin ? origin.user : (struct bytes){0};
@@ -173,6 +179,7 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
     if (outcome->err == ERR_OK) {
         hash_check_update(n, bytes_of_string(info.name), before);
         users_machine_changed(n, bytes_of_string(info.name));
+        /* If the source has changed, the costs measured for the old one no longer apply. */
         if (!state_hash_equal(before, state_hash(n->state))) {
             send_windows_forget_costs(&n->proposals.windows);
         }
@@ -188,8 +195,9 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
     }
 }
 
-/* Returns the entry under which the outcome FENCED is recorded. Its idempotency key also covers the
- * payload, so copies of the command keep failing, but the next holder can use the original key. */
+/* Returns the entry under which the outcome FENCED is recorded. Its idempotency key, which is in
+ * the field `session`, also covers the payload and thus the fence. Copies of the command therefore
+ * keep failing, but a caller with a newer fence can use the original key. */
 static struct entry qualify_key(const struct entry *e)
 {
     struct entry qualified = *e;
@@ -207,6 +215,8 @@ static bool has_idempotency_key(const struct entry *e)
     return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0;
 }
 
+/* Runs a command unless it is skipped, a duplicate or expired, and records it in its session. The
+ * outcome borrows from errmsg and apply.result. */
 static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
                                           const struct entry *e, struct outcome *outcome,
                                           struct errmsg *errmsg)
@@ -220,7 +230,8 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
         return SESSION_FRESH;
     }
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
-    const struct entry *if_fenced = e;
+    /* An earlier copy that was fenced is recorded under the qualified key, so check that too. */
+    const struct entry *if_fenced = e; /* Entry under which the outcome FENCED is recorded. */
     struct entry qualified;
     if (verdict == SESSION_FRESH && has_idempotency_key(e)) {
         qualified = qualify_key(e);
@@ -240,10 +251,12 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     }
     outcome->message = bytes_of_string(errmsg->text);
     outcome->result = buffer_bytes(&n->apply.result);
+    /* After ERR_IO the entry is retried, and must then not count as a duplicate. */
     if (verdict == SESSION_FRESH && outcome->err != ERR_IO) {
         sessions_record(&n->sessions, outcome->err == ERR_FENCED ? if_fenced : e, outcome);
     }
-    /* This changes the message, so it must follow the replicated record. */
+    /* This adds the source line to the message. The line is not part of the replicated outcome, so
+     * sessions_record() must come first. */
     if (verdict == SESSION_FRESH && outcome->err == ERR_MACHINE_ERROR) {
         machine_errors_add(n, e->machine, errmsg);
         outcome->message = bytes_of_string(errmsg->text);
@@ -257,6 +270,31 @@ void apply_stop(struct node *n, enum err err, const char *message)
     node_fail_storage(n, err, message);
 }
 
+/* Informs the other subsystems of an entry whose effects on the state are complete. */
+static void report_applied(struct node *n, struct raft_pos pos, const struct entry *e,
+                           enum session_verdict verdict, const struct outcome *outcome)
+{
+    hash_check_on_applied(n, pos.index);
+    const int flags = verdict == SESSION_DUPLICATE ? COMMIT_DUPLICATE : 0;
+    outcomes_add(&n->apply.outcomes, (commit_outcome)((int)outcome->err | flags));
+    if (n->options.observer.applied != NULL) {
+        sessions_flush(&n->sessions); /* The observer may compare states. */
+        n->options.observer.applied(n->options.observer.ctx, pos, e, outcome->err,
+                                    verdict != SESSION_FRESH);
+    }
+    proposals_applied(n, e, verdict, outcome);
+    change_applied(n, pos);
+    if (e->kind == ENTRY_NOOP && node_is_leader(n) && pos.term == raft_current_term(n->raft)) {
+        /* The leader is ready once its no-op commits (§8). */
+        hook_events_leader_ready(n, pos.index);
+    }
+    if (e->kind == ENTRY_MACHINE) {
+        node_request_round(n); /* Reads may be waiting for this state machine. */
+    }
+}
+
+/* Applies the next entry and advances last_applied. If the entry fails with ERR_IO, the node
+ * becomes stuck and last_applied does not change. */
 static void apply_entry(struct node *n, struct raft_pos pos, const struct entry *e,
                         size_t size_bytes)
 {
@@ -306,24 +344,7 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
     n->apply.cluster_time_ms = e->cluster_time_ms;
     n->apply.wall_ms = e->wall_ms;
     n->snapshot_take.log_bytes += size_bytes;
-    hash_check_on_applied(n, pos.index);
-    outcomes_add(
-        &n->apply.outcomes,
-        (commit_outcome)(outcome.err | (verdict == SESSION_DUPLICATE ? COMMIT_DUPLICATE : 0)));
-    if (n->options.observer.applied != NULL) {
-        sessions_flush(&n->sessions); /* The observer may compare states. */
-        n->options.observer.applied(n->options.observer.ctx, pos, e, outcome.err,
-                                    verdict != SESSION_FRESH);
-    }
-    proposals_applied(n, e, verdict, &outcome);
-    change_applied(n, pos);
-    if (e->kind == ENTRY_NOOP && node_is_leader(n) && pos.term == raft_current_term(n->raft)) {
-        /* The leader is ready once its no-op commits (§8). */
-        hook_events_leader_ready(n, pos.index);
-    }
-    if (e->kind == ENTRY_MACHINE) {
-        node_request_round(n); /* Reads may be waiting for this state machine. */
-    }
+    report_applied(n, pos, e, verdict, &outcome);
 }
 
 /* ---- Apply loop ------------------------------------------------------------------------------ */
@@ -332,7 +353,8 @@ static void on_read_done(struct store_read *read)
 {
     struct node *n = read->ctx;
     n->apply.reading = false;
-    /* The next round retries a transient error. A snapshot may have made the entries unnecessary. */
+    /* The next round retries a transient error. A snapshot may have made the entries
+     * unnecessary. */
     const bool failed = read->err != ERR_OK && !err_is_transient(read->err);
     if (failed && read->lo > n->apply.last_applied) {
         apply_stop(n, read->err, read->errmsg.text);
@@ -372,12 +394,12 @@ static bool fetch_entry(struct node *n, raft_index index, raft_term *term, struc
     return false;
 }
 
-/* Every write and linearizable read waits for the backlog, so the backlog gets as much time as all
- * other work in the previous round. Otherwise, expensive queries could starve it. */
+/* Every write and linearizable read waits for the unapplied entries, so a slice gets as much time
+ * as all other work since the previous slice. Otherwise, expensive queries could starve them. */
 static uint64_t choose_slice_us(const struct apply *a, uint64_t now_us)
 {
     uint64_t other_work_us = a->interrupted_us != 0 ? now_us - a->interrupted_us : 0;
-    return min_u64(max_u64(other_work_us, SLICE_US), SLICE_US_MAX);
+    return min_u64(max_u64(other_work_us, SLICE_US_MIN), SLICE_US_MAX);
 }
 
 /* Returns false in the common case, in which stuck_check_entry() would accept the entry. */
@@ -388,6 +410,40 @@ static bool may_get_stuck(const struct node *n, raft_index index, const struct e
            n->cluster_version.current > n->cluster_version.supported;
 }
 
+/* Applies the entry after last_applied. Returns false if the node must wait for a disk read or for
+ * the commit of a skip marker, or if it is stuck or has failed. */
+static bool apply_next(struct node *n)
+{
+    struct raft_pos pos = {.index = n->apply.last_applied + 1};
+    struct bytes body;
+    if (!fetch_entry(n, pos.index, &pos.term, &body)) {
+        return false;
+    }
+    struct entry e;
+    if (entry_decode(body, &e) != ERR_OK) {
+        apply_stop(n, ERR_CORRUPT, "cannot decode log entry");
+        return false;
+    }
+    if (may_get_stuck(n, pos.index, &e) && !stuck_check_entry(n, pos.index, &e)) {
+        return false;
+    }
+    /* If the process crashes now, the guardian attributes the crash to this entry. */
+    guardian_page_update_work(n->ports.page, pos.index);
+    if (n->options.observer.applying != NULL && skip_lookup(n, pos.index) == SKIP_NONE &&
+        !n->options.observer.applying(n->options.observer.ctx, pos, &e)) {
+        n->apply.failed = true; /* The observer simulates such a crash. */
+        return false;
+    }
+    apply_entry(n, pos, &e, body.size);
+    if (n->apply.last_applied != pos.index) {
+        return false;
+    }
+    if (n->stuck.at == pos.index) {
+        stuck_clear(n);
+    }
+    return true;
+}
+
 bool apply_slice(struct node *n)
 {
     struct apply *a = &n->apply;
@@ -395,38 +451,11 @@ bool apply_slice(struct node *n)
         return false;
     }
     const uint64_t start_us = node_now(n), slice_us = choose_slice_us(a, start_us);
-    bool stopped = false;
+    bool is_blocked = false;
     guardian_page_set_work(n, a->last_applied + 1);
     while (a->last_applied < n->commit_index && !a->failed) {
-        struct raft_pos pos = {.index = a->last_applied + 1};
-        struct bytes body;
-        if (!fetch_entry(n, pos.index, &pos.term, &body)) {
-            break;
-        }
-        struct entry e;
-        if (entry_decode(body, &e) != ERR_OK) {
-            apply_stop(n, ERR_CORRUPT, "cannot decode log entry");
-            break;
-        }
-        if (may_get_stuck(n, pos.index, &e) && !stuck_check_entry(n, pos.index, &e)) {
-            stopped = true;
-            break;
-        }
-        guardian_page_update_work(n->ports.page, pos.index);
-        if (n->options.observer.applying != NULL && skip_lookup(n, pos.index) == SKIP_NONE &&
-            !n->options.observer.applying(n->options.observer.ctx, pos, &e)) {
-            a->failed = true;
-            break;
-        }
-        apply_entry(n, pos, &e, body.size);
-        if (a->last_applied != pos.index) { /* The entry has failed locally; see stuck_failed(). */
-            stopped = true;
-            break;
-        }
-        if (n->stuck.at == pos.index) {
-            stuck_clear(n);
-        }
-        if (node_now(n) - start_us > slice_us) {
+        is_blocked = !apply_next(n);
+        if (is_blocked || node_now(n) - start_us > slice_us) {
             break;
         }
     }
@@ -435,7 +464,7 @@ bool apply_slice(struct node *n)
     const uint64_t end_us = node_now(n);
     n->snapshot_take.apply_us += end_us - start_us;
     n->view_stale = true;
-    bool has_more = a->last_applied < n->commit_index && !a->reading && !a->failed && !stopped;
+    bool has_more = a->last_applied < n->commit_index && !a->reading && !a->failed && !is_blocked;
     a->interrupted_us = has_more ? end_us : 0;
     return has_more;
 }

@@ -17,15 +17,15 @@ struct apply {
     int64_t cluster_time_ms;  /* Timestamps of the last applied entry. */
     int64_t wall_ms;
     uint64_t interrupted_us; /* End of the last slice if it left entries to apply; otherwise 0. */
-    bool reading;            /* waiting for entries from disk */
+    bool reading;            /* `read` is in progress. */
     bool failed;             /* No more entries are applied because of a fatal error. */
-    struct store_read read;
-    struct buffer result; /* scratch */
+    struct store_read read;  /* Latest read of entries that are not in the log cache. */
+    struct buffer result;    /* Result of the entry being applied. */
     struct outcomes outcomes;
 };
 
 void apply_close(struct node *n);
-/* Applies committed entries for about one millisecond. Returns true if more are ready. */
+/* Applies committed entries for one time slice of 1 to 25 ms. Returns true if more are ready. */
 bool apply_slice(struct node *n);
 /* Resets derived state after a snapshot is installed. */
 void apply_on_state_replaced(struct node *n, raft_index last_applied,

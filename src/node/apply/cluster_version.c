@@ -50,7 +50,8 @@ static uint32_t max_common_version(struct node *n)
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         const struct peer_link *link = peers_find(n, members->at[i].id);
-        /* No command may precede the first version entry, so an absent member must not delay it. */
+        /* An absent member counts as supporting the oldest version. No command may precede the
+         * first version entry, so waiting for that member would block all writes. */
         bool is_known = link != NULL && link->up && link->max_version != 0;
         uint32_t supported = is_known ? link->max_version : MACHINES_CLUSTER_VERSION_MIN;
         if (members->at[i].id != n->id && supported < version) {
@@ -67,10 +68,11 @@ void cluster_version_round(struct node *n)
         return;
     }
     raft_term term = raft_current_term(n->raft);
-    /* A new cluster gets the kv source of this release, which an older member would apply with other
-     * limits. The version entry makes such a member stop and ask for an upgrade instead. */
+    /* A new cluster gets the kv source of this release, which an older member would apply with
+     * other limits. The version entry makes such a member stop and ask for an upgrade instead. */
     uint32_t version = n->proposals.kv_is_new ? v->supported : max_common_version(n);
-    if (version <= v->current || (v->proposed_term == term && version <= v->proposed)) {
+    const bool is_proposed = v->proposed_term == term && version <= v->proposed;
+    if (version <= v->current || is_proposed) {
         return;
     }
     /* A new leader may repeat an entry that it has not applied yet, which has no effect. */

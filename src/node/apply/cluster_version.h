@@ -19,8 +19,9 @@ struct cluster_version {
     uint32_t supported; /* Highest version that this binary supports. */
     uint32_t proposed;  /* Version that this node appended as the leader of proposed_term. */
     raft_term proposed_term;
-    /* Last obsolete entry in the log at startup, or 0. It is set only if the log began at index 1,
-     * because a new member otherwise starts from a snapshot. */
+    /* Last entry in the log at startup for which cluster_version_is_obsolete() holds, or 0. The log
+     * is compacted past it so that no new member receives it. It is set only if the log began at
+     * index 1, because a new member otherwise starts from a snapshot. */
     raft_index obsolete_index;
 };
 
@@ -28,9 +29,10 @@ struct cluster_version {
 void cluster_version_reload(struct node *n);
 /* Returns the version in an ENTRY_VERSION, or 0 if the entry is malformed. */
 uint32_t cluster_version_decode(const struct entry *e);
-/* Returns true if this build lacks the rules that an entry has at the given version. Only the effects
- * of state machines have changed between versions. */
+/* Returns true if this build lacks the rules that an entry has at the given version. Only the
+ * effects of state machines have changed between versions. */
 bool cluster_version_is_obsolete(uint32_t version, const struct entry *e);
+/* Applies an ENTRY_VERSION. The version never decreases. */
 void cluster_version_apply(struct node *n, const struct entry *e);
 /* On the leader, raises the version as soon as all members support a newer one. Call it before
  * batch_round(), so that the first commands of a new cluster already follow the newest rules. */

@@ -3,7 +3,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* A hook that is stuck keeps its last reply in memory. */
+/* Size of a reply. It is small because a hook that hangs keeps its last reply in memory. */
 enum { READ_BYTES_MAX = 256 << 10 };
 
 void commit_feed_close(struct node *n)
@@ -24,6 +24,8 @@ void commit_feed_pump(struct node *n)
     if (n->scripts == NULL || last <= f->reported) {
         return;
     }
+    /* Only cached entries are passed on, and only if a hook is registered. The entries before
+     * `first` are reported as skipped, and a hook that needs them reads them from the log. */
     const raft_index first = script_host_wants_commits(n->scripts)
                                  ? max_u64(first_available(n), n->log.first)
                                  : last + 1;
@@ -59,12 +61,15 @@ static void write_entry(const struct node *n, raft_index index, raft_term term, 
     write_bin(out, slice_bytes(body));
 }
 
+/* Begins a reply, which is a flat array: the first index, and then the three values that
+ * write_entry() adds for each entry. */
 static void write_header(raft_index first, uint32_t count, struct buffer *out)
 {
     write_array(out, 1 + 3 * count);
     write_u64(out, first);
 }
 
+/* Reports that the requested entry is gone, by naming the first one that is not. */
 static void reply_with_gap(struct node *n, uint64_t request_id)
 {
     struct buffer reply = {0};
@@ -75,9 +80,10 @@ static void reply_with_gap(struct node *n, uint64_t request_id)
 static void reply_from_cache(struct node *n, uint64_t request_id, raft_index from)
 {
     uint32_t count = 0;
-    for (size_t bytes = 0; from + count <= n->apply.last_applied && bytes < READ_BYTES_MAX;
-         count++) {
+    size_t bytes = 0;
+    while (from + count <= n->apply.last_applied && bytes < READ_BYTES_MAX) {
         bytes += log_cache_at(&n->log, from + count)->body.size;
+        count++;
     }
     struct buffer reply = {0};
     write_header(from, count, &reply);
@@ -88,8 +94,9 @@ static void reply_from_cache(struct node *n, uint64_t request_id, raft_index fro
     reply_take(n, request_id, &reply);
 }
 
-/* Returns the number of entries that can be delivered. An entry is applied before it is durable, so
- * the disk may still have had the entry that it replaces. The state may also have been rolled back. */
+/* Returns the number of leading entries of a read that can be delivered. An entry can be applied
+ * before it is durable, so the read may have returned an older entry at the same index. A rollback
+ * of the state may also have lowered last_applied since the read began. */
 static uint32_t count_valid(const struct node *n, const struct store_read *read)
 {
     uint32_t count = 0;

@@ -3,7 +3,11 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 
-enum { STEP_US = 250000, REPORT_LIFETIME_US = 2000000, TRANSFER_TIMEOUT_US = 10000000 };
+enum {
+    STEP_US = 250000, /* Interval of the reports to peers and of the attempts to repair. */
+    REPORT_LIFETIME_US = 2000000, /* Spans several steps, to tolerate lost reports. */
+    TRANSFER_TIMEOUT_US = 10000000,
+};
 
 enum err divergence_open(struct node *n, struct errmsg *errmsg)
 {
@@ -60,13 +64,14 @@ void divergence_on_state_replaced(struct node *n, bool is_saved)
     if (!divergence_is_active(&n->divergence)) {
         return;
     }
-    /* In an idle cluster, a snapshot of the wrong state can have the same index as the peer's. Only
-     * a snapshot at a later index can replace it. */
-    raft_index wrong = store_snapshot(n->store)->last.index;
+    /* If the peer's snapshot was not saved, the local one still has the wrong state, as does one
+     * that is being saved. In an idle cluster, it can have the same index as the peer's, so only a
+     * snapshot at a later index is known to be correct. */
+    raft_index wrong_index = store_snapshot(n->store)->last.index;
     if (n->snapshot_take.root != NULL) {
-        wrong = max_u64(wrong, n->snapshot_take.save.last.index);
+        wrong_index = max_u64(wrong_index, n->snapshot_take.save.last.index);
     }
-    n->divergence.repaired_index = is_saved ? n->apply.last_applied : wrong + 1;
+    n->divergence.repaired_index = is_saved ? n->apply.last_applied : wrong_index + 1;
 }
 
 /* Tries the voters in turn, because a connected voter may still be unable to lead. */
@@ -100,7 +105,7 @@ void divergence_tick(struct node *n, uint64_t now_us)
     } else if (!divergence_affects_snapshot(n)) {
         marker_set(&d->stage, DIVERGENCE_NONE);
     } else if (now_us >= n->snapshot_take.retry_us) {
-        snapshot_take_renew(n);
+        snapshot_take_renew(n); /* The state is repaired in memory, but not yet on disk. */
     }
 }
 

@@ -20,14 +20,15 @@
 enum divergence_stage { DIVERGENCE_NONE, DIVERGENCE_DETECTED, DIVERGENCE_RESYNC };
 
 struct divergence {
-    struct marker stage;
-    /* Lowest index at which a local snapshot is correct, or 0 if the state has not been replaced. */
+    struct marker stage; /* Its value is an enum divergence_stage. */
+    /* Lowest index at which a local snapshot is correct, or 0 if the state has not been
+     * replaced. */
     raft_index repaired_index;
     uint64_t due_us;   /* Time of the next step. */
     raft_id successor; /* Target of the last transfer, or 0. */
 };
 
-/* Blocks. Errors: BUSY. */
+/* Loads the stage from the data directory. Blocks. Errors: BUSY. */
 enum err divergence_open(struct node *n, struct errmsg *errmsg);
 /* Returns true if the state in memory is known to be wrong. */
 static inline bool divergence_is_active(const struct divergence *d)

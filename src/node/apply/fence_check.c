@@ -17,6 +17,7 @@ static void write_get_args(struct buffer *args, struct bytes key)
     write_str(args, key);
 }
 
+/* Checks that the fence key exists in kv and was created at the index that the fence names. */
 static enum err check_holder(struct node *n, const struct entry_origin *origin,
                              const struct machine_position *at, struct errmsg *errmsg)
 {
@@ -30,7 +31,8 @@ static enum err check_holder(struct node *n, const struct entry_origin *origin,
     bool holds = e == ERR_OK && view_u64(buffer_bytes(&record), "created") == origin->fence;
     buffer_close(&args);
     buffer_close(&record);
-    /* Only this node has run out of memory, so that error must not decide the outcome. */
+    /* ERR_IO means that this node has run out of memory. Reporting that as FENCED would give the
+     * command another outcome here than on the other nodes. */
     if (holds || e == ERR_IO) {
         return e;
     }
@@ -54,6 +56,12 @@ enum err fence_check(struct node *n, const struct entry_origin *origin,
     return ERR_OK;
 }
 
+static bool is_holder_key(struct bytes key)
+{
+    return key.size >= strlen(HOLDER_PREFIX) && key.size <= HOLDER_KEY_BYTES_MAX &&
+           memcmp(key.data, HOLDER_PREFIX, strlen(HOLDER_PREFIX)) == 0;
+}
+
 enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg)
 {
@@ -62,8 +70,7 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
     if (key.size == 0 || (origin->fence != 0 && fence_tenure_parse(key, &tenure))) {
         return ERR_OK;
     }
-    if (origin->fence == 0 || key.size > HOLDER_KEY_BYTES_MAX || key.size < strlen(HOLDER_PREFIX) ||
-        memcmp(key.data, HOLDER_PREFIX, strlen(HOLDER_PREFIX)) != 0) {
+    if (origin->fence == 0 || !is_holder_key(key)) {
         return err_format(errmsg, ERR_INVALID,
                           "option fence_key must be a key under " HOLDER_PREFIX
                           " or the key of a run, and requires the option fence");
@@ -71,7 +78,7 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
     if (user == NULL) {
         return ERR_OK;
     }
-    /* The outcome reveals whether the key exists. */
+    /* The outcome reveals whether the key exists, so the user needs permission to read it. */
     struct buffer args = {0};
     write_get_args(&args, key);
     const struct machine_request read = {.machine = bytes_of_string("kv"),

@@ -108,17 +108,21 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
         return;
     }
     uint64_t now_us = node_now(n);
-    /* The state machine is unavailable until its maintenance ends, and status reports failures. */
+    /* Each wake command of a maintenance performs one step, and the state machine is unavailable
+     * until the last, so the pause is shorter. No warning is needed, because status reports
+     * failures. */
     if (machines_is_in_maintenance(n->machines, command->machine)) {
         throttle->until_us =
             now_us + THROTTLE_US + machines_last_cost(n->machines) / MAINTENANCE_SPEEDUP;
         return;
     }
-    throttle->wakes = now_us < throttle->until_us + THROTTLE_US ? throttle->wakes + 1 : 0;
+    const bool is_consecutive = now_us < throttle->until_us + THROTTLE_US;
+    throttle->wakes = is_consecutive ? throttle->wakes + 1 : 0;
     if (throttle->wakes == CONSECUTIVE_WAKES_MAX) {
         log_warn(n->ports.log, "state machine requests wake-ups continuously; throttling",
                  log_text("machine", throttle->machine));
     }
+    /* machine_errors_add() logs ERR_MACHINE_ERROR. */
     if (err != ERR_OK && err != ERR_MACHINE_ERROR && log_limit_allows(&t->rejected, now_us)) {
         log_warn(n->ports.log, "state machine rejected its wake command",
                  log_text("machine", throttle->machine), log_text("reason", errmsg->text));
@@ -126,7 +130,8 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
     throttle->until_us = now_us + THROTTLE_US + machines_last_cost(n->machines);
 }
 
-/* Returns true if the state machine would not ask for the same delay at another wall-clock time. */
+/* Returns true if the delay in_ms, which state machine i has requested, depends on the wall clock.
+ * Finds out by asking again with another wall-clock time. */
 static bool depends_on_wall_clock(struct node *n, size_t i, struct machine_position now,
                                   int64_t in_ms)
 {
@@ -136,6 +141,7 @@ static bool depends_on_wall_clock(struct node *n, size_t i, struct machine_posit
     return !machines_wake(n->machines, i, &now, &other_ms, &ignored) || other_ms != in_ms;
 }
 
+/* Calls wake() of state machine i, and adds a timer for the requested time or for the failure. */
 static void poll_machine(struct node *n, size_t i, const struct machine_info *info)
 {
     struct machine_timers *t = &n->machine_timers;
@@ -153,7 +159,9 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
         failed->failed = true;
         set_due_time(t, failed, node_now(n) + FAILED_US);
     }
-    /* The end of a dispute causes another poll. Leases expire by cluster time, and do not wait. */
+    /* While the leader's wall clock is disputed, work that depends on it gets no timer until the
+     * poll that follows the dispute. Work that goes by cluster time, such as the expiration of
+     * leases, does not wait. */
     if (!wanted || (t->was_clock_disputed && depends_on_wall_clock(n, i, now, in_ms))) {
         return;
     }
@@ -166,12 +174,19 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     set_due_time(t, add_timer(t, info->name), due_us);
 }
 
+/* Returns true if this node leads with a current state. After a crash in wake(), it polls no more,
+ * because it would probably crash again. */
+static bool can_poll(const struct node *n, raft_term term)
+{
+    return node_is_leader(n) && n->hook_events.ready_term == term && !n->apply.failed &&
+           n->ports.page->crashes.wakes == 0;
+}
+
 void machine_timers_round(struct node *n)
 {
     struct machine_timers *t = &n->machine_timers;
     raft_term term = raft_current_term(n->raft);
-    if (!node_is_leader(n) || n->hook_events.ready_term != term || n->apply.failed ||
-        n->ports.page->crashes.wakes > 0) {
+    if (!can_poll(n, term)) {
         clear_timers(t);
         t->term = 0;
         t->throttles_count = 0;
@@ -245,14 +260,15 @@ void machine_timers_tick(struct node *n, uint64_t now_us)
     }
     t->earliest_us = UINT64_MAX;
     for (size_t i = 0; i < t->count; i++) {
-        if (now_us >= t->list[i].due_us) {
-            propose_wake(n, t->list[i].machine);
-            t->list[i].failed = false; /* Poll again when the entry is applied. */
-            t->list[i].due_us = now_us + RETRY_US;
+        struct wake *wake = &t->list[i];
+        if (now_us >= wake->due_us) {
+            /* This includes a state machine whose wake() has failed. Applying the command causes
+             * the poll that retries the function. */
+            propose_wake(n, wake->machine);
+            wake->failed = false;
+            wake->due_us = now_us + RETRY_US;
         }
-        if (t->list[i].due_us < t->earliest_us) {
-            t->earliest_us = t->list[i].due_us;
-        }
+        t->earliest_us = min_u64(t->earliest_us, wake->due_us);
     }
 }
 

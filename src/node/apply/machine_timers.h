@@ -12,7 +12,7 @@ struct node;
 /* Wake-up time requested by a state machine. */
 struct wake {
     char machine[MACHINE_NAME_BYTES_MAX + 1];
-    uint64_t version;
+    uint64_t version; /* Version of the state machine, if `failed` is set. */
     uint64_t due_us;
     bool failed; /* wake() failed and is not retried before due_us. */
 };
@@ -30,16 +30,17 @@ struct machine_timers {
     raft_term term;          /* Term of the last poll. */
     raft_index polled_index; /* last_applied at the last poll. */
     bool was_clock_disputed; /* At the last poll. */
-    uint64_t earliest_us;    /* UINT64_MAX: none */
+    uint64_t earliest_us;    /* Earliest due_us in the list, or UINT64_MAX. */
     uint64_t record_us;      /* Next time to persist cluster time, or UINT64_MAX. */
     /* One per state machine woken since this node became leader. */
     struct wake_throttle *throttles;
     size_t throttles_count;
-    struct log_limit rejected;
+    struct log_limit rejected; /* Limits the warnings about rejected wake commands. */
 };
 
 void machine_timers_init(struct node *n);
 void machine_timers_close(struct node *n);
+/* On the leader, polls all state machines for their wake-up times if these may have changed. */
 void machine_timers_round(struct node *n);
 void machine_timers_tick(struct node *n, uint64_t now_us);
 /* Updates the rate limit after a wake command is applied. */

@@ -13,8 +13,9 @@ enum {
     PAUSE_US_PER_BYTE = 30,
     SCRUB_STEP_US_MIN = 1000,
     REPAIR_STEP_US = 50000,
-    OVERDUE_US = 10000000,
-    /* After this many, the disk is assumed not to return what is written to it. */
+    OVERDUE_US = 10000000, /* A repair that takes longer is no longer a mere warning. */
+    /* A relapse is new damage that is found while a repair is verified. After this many, the disk
+     * is assumed not to return what is written to it. */
     RELAPSES_MAX = 4,
     TRANSFER_TIMEOUT_US = 10000000,
 };
@@ -54,6 +55,7 @@ static void start_scrub_step(struct node *n)
     struct scrub *s = &n->repair.scrub;
     if (s->state == SCRUB_IDLE) {
         s->bytes = 0;
+        /* The store does not scrub the marker files, so they are rewritten instead. */
         marker_refresh(&n->quarantine.conflict);
         marker_refresh(&n->divergence.stage);
     }
@@ -65,7 +67,7 @@ static void start_scrub_step(struct node *n)
 uint64_t repair_request_scrub(struct node *n)
 {
     struct scrub *s = &n->repair.scrub;
-    /* A scrub that is in progress may already have passed the damage. */
+    /* A scrub that is in progress may already have passed the damage, so another must follow. */
     s->wanted = s->completed + (s->state == SCRUB_IDLE ? 1 : 2);
     if (s->state == SCRUB_IDLE) {
         s->due_us = node_now(n);
@@ -87,10 +89,11 @@ bool repair_needs_snapshot(const struct node *n)
         return false;
     }
     const raft_index goal = repair_compact_index(n), applied = n->apply.last_applied;
-    /* Do not wait for uncommitted entries. They may need a follower that cannot get past the damage
-     * without a snapshot. */
-    return store_damage(n->store)->in_snapshot || (store_snapshot(n->store)->last.index < goal &&
-                                                   applied >= min_u64(goal, n->commit_index));
+    /* A snapshot should cover the damaged entries, but must not wait for uncommitted ones. Their
+     * commit may need a follower that cannot get past the damage without a snapshot. */
+    const bool can_cover_more =
+        store_snapshot(n->store)->last.index < goal && applied >= min_u64(goal, n->commit_index);
+    return store_damage(n->store)->in_snapshot || can_cover_more;
 }
 
 /* A leader that can read neither its log nor a snapshot cannot bring a follower up to date. */
@@ -112,7 +115,8 @@ static void begin_replacing(struct node *n, uint64_t now_us)
         r->start_us = now_us;
         r->relapses = 0;
     }
-    /* An earlier scrub that finds one damaged file after another is not a relapse. */
+    /* The scrub in progress has the number completed + 1. If it precedes the verifying scrub, it is
+     * still finding the original damage, one file after another, which is not a relapse. */
     if (r->stage == REPAIR_VERIFYING && r->scrub.completed + 1 >= r->verifying_scrub) {
         r->relapses++;
     }
@@ -164,7 +168,8 @@ void repair_tick(struct node *n, uint64_t now_us)
     if (now_us < repair_deadline(n)) {
         return;
     }
-    /* Findings come first, so that the scrub that has made one does not count as a verification. */
+    /* Handle findings first. Otherwise, a scrub that has just found damage and completed would
+     * count as a successful verification. */
     if (has_new_finding(n)) {
         begin_replacing(n, now_us);
     }

@@ -16,11 +16,12 @@
 #include "store/damage.h"
 
 struct scrub {
+    /* A scrub alternates between READING one step and PAUSING, and is IDLE after its last step. */
     enum { SCRUB_IDLE, SCRUB_READING, SCRUB_PAUSING } state;
     uint64_t due_us;    /* Time of the next step. */
     uint64_t completed; /* Number of scrubs since startup. */
-    uint64_t wanted;    /* Scrubs follow each other without a pause up to this number. */
-    uint64_t bytes;     /* Amount that the current or last scrub has verified. */
+    uint64_t wanted; /* Scrubs follow each other without a pause until `completed` reaches this. */
+    uint64_t bytes;  /* Amount that the current or last scrub has verified. */
 };
 
 struct repair {
@@ -38,8 +39,8 @@ struct repair {
 };
 
 void repair_init(struct node *n);
-/* Requests a scrub that begins after this call. Returns the value that scrub.completed will have when
- * that scrub is complete. */
+/* Requests a scrub that begins after this call. Returns the value that scrub.completed will have
+ * when that scrub is complete. */
 uint64_t repair_request_scrub(struct node *n);
 /* Returns true if a snapshot of the current state would advance the repair. */
 bool repair_needs_snapshot(const struct node *n);

@@ -24,6 +24,8 @@ struct chunk_request {
 
 static void request_chunk(struct node *n);
 
+/* Ends the download and delays the next one. The store cannot cancel a write, so on_chunk_stored()
+ * completes the stop if a chunk is being stored. */
 static void stop_resync(struct node *n, uint64_t backoff_us)
 {
     struct resync *resync = &n->resync;
@@ -58,6 +60,7 @@ static void on_chunk_stored(struct store_receive *receive)
     }
 }
 
+/* Stores a reply of the form [index, term, end, bytes], or stops if its snapshot is unusable. */
 static void store_chunk(struct node *n, struct bytes reply)
 {
     struct resync *resync = &n->resync;
@@ -91,7 +94,7 @@ static void on_chunk_reply(void *ctx, const struct node_reply *reply)
     struct resync *resync = &request.n->resync;
     if (resync->state != RESYNC_REQUESTING || resync->from != request.from ||
         resync->next_bytes != request.offset_bytes) {
-        return;
+        return; /* The reply belongs to an abandoned request. */
     }
     if (reply->err == ERR_OK) {
         store_chunk(request.n, reply->result);

@@ -19,16 +19,16 @@ enum resync_state {
 
 struct resync {
     enum resync_state state;
-    raft_id from;
-    struct raft_pos last; /* Snapshot position; index 0 if not yet known. */
-    uint64_t next_bytes;
-    uint64_t due_us;
+    raft_id from;                 /* Source of the download. */
+    struct raft_pos last;         /* Snapshot position; index 0 if not yet known. */
+    uint64_t next_bytes;          /* Offset of the chunk being requested or stored. */
+    uint64_t due_us;              /* See enum resync_state. */
     uint64_t not_before_us;       /* Earliest start of the next download. */
     struct store_receive receive; /* Chunk being stored. */
 };
 
 /* Starts downloading a member's snapshot. Does nothing if a download or installation is in
- * progress. */
+ * progress, if the node is isolated by a quarantine, or before not_before_us. */
 void resync_begin(struct node *n, raft_id from);
 /* Cancels the download before another snapshot is installed. */
 void resync_cancel(struct node *n);

@@ -13,6 +13,7 @@
 
 /* ---- Markers in the log ---------------------------------------------------------------------- */
 
+/* Returns the index that a marker skips, or 0 if the payload is malformed. */
 static raft_index decode_target(struct bytes payload)
 {
     struct reader r = reader_of(payload);
@@ -67,6 +68,8 @@ enum skip_verdict skip_lookup(const struct node *n, raft_index index)
     return verdict;
 }
 
+/* Between a target and its marker, a node that applied the target has not noticed the skip yet, so
+ * its state can differ from that of the others. */
 bool node_may_diverge_at(const struct node *n, raft_index index)
 {
     for (size_t i = 0; i < n->skips.count; i++) {
@@ -79,28 +82,30 @@ bool node_may_diverge_at(const struct node *n, raft_index index)
 
 /* ---- Records in the state -------------------------------------------------------------------- */
 
-enum { RECORD_BYTES = 10 };
+/* The key of a record is a two-byte prefix and the skipped index in big-endian order. The value is
+ * empty. */
+enum { RECORD_KEY_BYTES = 10 };
 
-static struct bytes record_key(raft_index index, uint8_t out[RECORD_BYTES])
+static struct bytes record_key(raft_index index, uint8_t out[RECORD_KEY_BYTES])
 {
     out[0] = MACHINES_KEY_SYSTEM;
     out[1] = 'x';
     for (int i = 0; i < 8; i++) {
         out[2 + i] = (uint8_t)(index >> (56 - 8 * i));
     }
-    return bytes_of(out, RECORD_BYTES);
+    return bytes_of(out, RECORD_KEY_BYTES);
 }
 
 void skip_record(struct node *n, raft_index index)
 {
-    uint8_t key[RECORD_BYTES];
+    uint8_t key[RECORD_KEY_BYTES];
     enum err e = state_set(n->state, record_key(index, key), (struct bytes){0});
     ASSERT(e == ERR_OK);
 }
 
 raft_index skip_find_missed(const struct node *n, raft_index at, const struct entry *e)
 {
-    uint8_t key[RECORD_BYTES];
+    uint8_t key[RECORD_KEY_BYTES];
     struct bytes value;
     raft_index target = decode_target(e->payload);
     bool valid = target != 0 && target < at;

@@ -41,6 +41,8 @@ struct skip_request {
     node_reply_fn reply;
     void *ctx;
 };
+
+/* Request whose marker this node has appended, and which waits for the target to be skipped. */
 struct pending_skip {
     bool active;
     struct skip_request request;
@@ -50,11 +52,13 @@ struct pending_skip {
 
 /* Records an appended entry if it is a skip marker. */
 void skip_appended(struct node *n, raft_index index, struct bytes body);
+/* Drops the markers at and after `from`. */
 void skip_truncate(struct node *n, raft_index from);
 /* Drops the markers up to and including index. */
 void skip_compact(struct node *n, raft_index index);
 void skip_close(struct node *n);
 
+/* Looks ahead in the log for a marker that targets the entry at index. */
 enum skip_verdict skip_lookup(const struct node *n, raft_index index);
 /* Records in the state that an entry was skipped. */
 void skip_record(struct node *n, raft_index index);

@@ -8,16 +8,18 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 
-/* Returns the index up to which the retention settings allow the log to be compacted. */
+/* Returns the index up to which the retention settings allow the log to be compacted. covered is
+ * the last entry in the snapshot. */
 static raft_index apply_retention(const struct node *n, raft_index covered)
 {
     const struct node_snapshot_options *o = &n->options.snapshot;
     const raft_index base = n->compacted_index;
-    const raft_index kept_after = raft_log_fit(
-        n->raft, covered - min_u64(o->keep_entries, covered - base), covered, o->keep_bytes);
+    const raft_index counted_after = covered - min_u64(o->keep_entries, covered - base);
+    const raft_index kept_after = raft_log_fit(n->raft, counted_after, covered, o->keep_bytes);
+    const raft_index held_after = raft_log_fit(n->raft, base, kept_after, o->hold_bytes);
     /* hold_bytes never retains the first entry, so a new member starts from the snapshot instead of
      * replaying the cluster's whole history. */
-    return max_u64(raft_log_fit(n->raft, base, kept_after, o->hold_bytes), min_u64(kept_after, 1));
+    return kept_after > 0 ? max_u64(held_after, 1) : held_after;
 }
 
 void snapshot_compact(struct node *n)
@@ -31,7 +33,7 @@ void snapshot_compact(struct node *n)
     raft_index upto = retains_nothing ? covered : apply_retention(n, covered);
     upto = max_u64(upto, min_u64(covered, repair_compact_index(n)));
     if (upto == n->compacted_index) {
-        return;
+        return; /* The usual case in each round, which does not need the core's status. */
     }
     raft_status(n->raft, &n->status);
     upto = min_u64(upto, n->status.durable_index);

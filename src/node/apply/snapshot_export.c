@@ -29,25 +29,30 @@ static struct export_slot *find_slot(struct snapshot_exports *exports, struct ra
     return unused;
 }
 
-/* Finds and pins the requested snapshot. Returns NULL if it is unavailable. */
+/* Finds and pins the requested snapshot. Returns NULL if it is unavailable. If the reader asks for
+ * the newest snapshot and that is too old, also requests a new one. */
 static const struct store_snapshot *pin_snapshot(struct node *n,
                                                  const struct snapshot_chunk_request *request)
 {
     const struct store_snapshot *newest = store_snapshot(n->store);
     struct raft_pos last = request->last;
-    if (last.index == 0 && newest->last.index < request->min) {
-        if (n->apply.last_applied >= request->min) {
-            snapshot_take_renew(n); /* The reader will ask again. */
-        }
-        return NULL;
-    }
     if (last.index == 0) {
+        if (newest->last.index < request->min) {
+            if (n->apply.last_applied >= request->min) {
+                snapshot_take_renew(n); /* The reader will ask again. */
+            }
+            return NULL;
+        }
+        if (newest->last.index == 0) {
+            return NULL; /* This node has no snapshot. */
+        }
         last = (struct raft_pos){.index = newest->last.index, .term = newest->last.term};
     }
     struct export_slot *slot = find_slot(&n->exports, last);
-    if (slot == NULL || last.index == 0) {
+    if (slot == NULL) {
         return NULL;
     }
+    /* Only the newest snapshot can be pinned. For an older one, a free slot stays free. */
     if (slot->held == NULL && snapshot_matches(newest, last)) {
         slot->held = store_pin(n->store);
     }
@@ -158,5 +163,5 @@ void snapshot_export_close(struct node *n)
             on_read_done(&read->chunk);
         }
     }
-    snapshot_export_tick(n, UINT64_MAX);
+    snapshot_export_tick(n, UINT64_MAX); /* Expires all pins. */
 }

@@ -9,11 +9,13 @@
 
 enum { EXPORTS_MAX = 4 };
 
+/* Pin on one snapshot, shared by its readers. */
 struct export_slot {
     const struct store_snapshot *held; /* NULL: free */
-    uint64_t until_us;
+    uint64_t until_us;                 /* Time at which the pin expires. */
 };
 
+/* Disk read of one chunk, and the request that waits for it. */
 struct export_read {
     struct node *n; /* NULL: free */
     node_reply_fn reply;

@@ -8,7 +8,10 @@
  *
  * A crash before step 4 leaves the old data intact; afterward, recovery loads the new snapshot.
  * During installation, the core accepts no entries but still handles votes and heartbeats, so
- * leadership may change. */
+ * leadership may change.
+ *
+ * A resync or a rollback (stuck.h) replaces only the state. It loads a snapshot as in step 2 and
+ * switches to it, but keeps the log and the snapshot on disk, and does not involve the core. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -53,6 +56,7 @@ static void log_failure(struct node *n, const char *message, enum err err,
     in->warned = true;
 }
 
+/* Tells the core that the installation has failed, so that it requests a new transfer. */
 static void report_failure(struct node *n, struct raft_pos last)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED,
@@ -69,6 +73,7 @@ static void abort_install(struct node *n, enum err err, const struct errmsg *err
     state_restore_cancel(n->state);
     kv_history_import_close(n);
     store_load_close(&in->load);
+    /* Only a rollback loads the local snapshot instead of a received one. */
     if (!in->state_only || in->load.incoming) {
         store_drop_incoming(n->store);
     }
@@ -157,7 +162,7 @@ static void finish_resync(struct node *n)
     }
     if (in->last.index > before) {
         snapshot_take_renew(n); /* Persist the new state so that it survives a restart. */
-    } else {
+    } else { /* The state has not advanced, so the log is replayed up to `before`. */
         n->snapshot_take.not_before_index = before;
         reads_on_rollback(n);
     }
@@ -166,6 +171,8 @@ static void finish_resync(struct node *n)
     stuck_clear(n);
     proposals_on_snapshot_installed(n);
     change_on_snapshot_installed(n);
+    /* A leader becomes ready by applying its no-op, which will not happen if the snapshot covers
+     * it. */
     raft_status(n->raft, &n->status);
     if (node_is_leader(n) && n->status.noop_index <= in->last.index) {
         hook_events_leader_ready(n, n->status.noop_index);
@@ -192,6 +199,7 @@ static void on_published(struct store_install *install)
 
 /* ---- Fetching the kv history ----------------------------------------------------------------- */
 
+/* Starts step 4. on_published() continues. */
 static void publish(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
@@ -234,7 +242,8 @@ static void on_history_reply(void *ctx, const struct node_reply *reply)
     }
 }
 
-/* All members record the same changes, so a new leader can continue the transfer. */
+/* Requests the next part of the history from the current leader, or gives up at a time limit. All
+ * members record the same changes, so a new leader can continue the transfer. */
 static void fetch_history(struct node *n)
 {
     const struct snapshot_install *in = &n->snapshot_install;
@@ -249,7 +258,7 @@ static void fetch_history(struct node *n)
     }
     const raft_id source = raft_leader(n->raft) != 0 ? raft_leader(n->raft) : in->sender;
     /* After a partition, a snapshot can arrive before the link in the other direction is up. A
-     * request is lost until then. */
+     * request is lost until then, so it gets a short timeout and is repeated. */
     const struct peer_link *link = peers_find(n, source);
     const uint64_t timeout_us =
         link != NULL && link->up ? FETCH_SILENCE_US_MAX - silence_us : FETCH_RETRY_US;
@@ -326,6 +335,7 @@ bool snapshot_install_slice(struct node *n)
     return false;
 }
 
+/* Starts step 2 with the received snapshot if incoming is set, and otherwise with the local one. */
 static void begin_loading(struct node *n, bool incoming)
 {
     struct snapshot_install *in = &n->snapshot_install;
@@ -369,6 +379,8 @@ void snapshot_install_state_only(struct node *n, bool incoming)
 
 /* ---- chunks --------------------------------------------------------------------------------- */
 
+/* Reports a failed write to the core. The core regards the installation as begun once it has
+ * accepted the last chunk, so a failure of that chunk is a failure of the installation. */
 static void on_chunk_failed(struct node *n, const struct store_receive *r, struct raft_event *event)
 {
     log_failure(n, "cannot store snapshot chunk", r->err, &r->errmsg);
@@ -416,10 +428,11 @@ static void on_chunk_stored(struct store_receive *receive)
 void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *s)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    resync_cancel(n);
+    resync_cancel(n); /* The store has room for only one incoming snapshot. */
     in->sender = n->decoded.message.from;
-    if (s->offset_bytes == 0 || s->last.index != in->receiving.index ||
-        s->last.term != in->receiving.term) {
+    const bool begins_transfer = s->offset_bytes == 0 || s->last.index != in->receiving.index ||
+                                 s->last.term != in->receiving.term;
+    if (begins_transfer) {
         in->receiving = s->last;
         in->start_us = node_now(n);
         LOG_AT(n->ports.log, in->warned ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO, "receiving a snapshot",

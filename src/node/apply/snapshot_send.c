@@ -1,4 +1,8 @@
-/* Streams the current snapshot to followers. */
+/* Streams the current snapshot to followers; see struct snapshot_stream.
+ *
+ * Each reply carries the offset that the follower has stored. A higher offset than before advances
+ * the window. Any other offset, or a timeout, rewinds the stream. If the follower discards stored
+ * data more than once, the stream backs off exponentially. */
 #include "base/min.h"
 #include "node/node_internal.h"
 
@@ -60,6 +64,7 @@ static void send_chunk(struct node *n, struct snapshot_stream *s)
                           .size_bytes = (uint32_t)s->chunk.bytes.size,
                           .done = s->chunk.end},
     };
+    /* The timeout applies to the oldest unacknowledged chunk. */
     if (s->next_bytes == s->stored_bytes) {
         s->due_us = now_us + reply_timeout_us(n);
     }
@@ -100,6 +105,7 @@ static void on_read_done(struct store_read_chunk *chunk)
     fill_window(n, s);
 }
 
+/* Starts reading the next chunk if the window has room. on_read_done() sends it and continues. */
 static void fill_window(struct node *n, struct snapshot_stream *s)
 {
     if (s->held == NULL || s->reading || s->backing_off || !stream_link(s)->up) {
@@ -195,6 +201,7 @@ static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t
     if (is_current && s->sent_last) {
         repair_request_scrub(n);
     }
+    /* Without its snapshot, the stream starts again at restart_us with the newest one. */
     if (!is_current || s->backing_off) {
         peers_release_snapshot(n, s, restart_us);
     }
@@ -205,6 +212,9 @@ static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t
  * peer repeatedly discards data. */
 static void rewind_stream(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
 {
+    /* The peer has discarded data if its offset has moved back, or if it asks for the beginning
+     * after the last chunk. A snapshot of one chunk has no acknowledged offset to move back
+     * from. */
     bool dropped = offset_bytes < s->stored_bytes || (offset_bytes == 0 && s->sent_last);
     resume_at(n, s, offset_bytes);
     if (!dropped) {
@@ -246,10 +256,13 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
     if (reply->offset_bytes >= s->held->bytes) {
         return; /* Invalid: a reply to the final chunk must have the installed flag set. */
     }
+    /* sent_us is the send time of the newest chunk or append that the peer had received. If that
+     * was sent before the stream last moved, the reply is outdated. */
+    const bool is_recent = reply->sent_us >= s->moved_us;
+    const bool has_unacknowledged = s->next_bytes > s->stored_bytes;
     if (reply->offset_bytes > s->stored_bytes) {
         advance_stream(n, s, reply->offset_bytes);
-    } else if (reply->sent_us >= s->moved_us && s->next_bytes > s->stored_bytes &&
-               !has_queued_chunks(n, s)) {
+    } else if (is_recent && has_unacknowledged && !has_queued_chunks(n, s)) {
         rewind_stream(n, s, reply->offset_bytes);
     }
     fill_window(n, s);
@@ -257,11 +270,13 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
-/* Handles a reply timeout or the end of a backoff. */
+/* Handles due_us: starts a transfer, or retransmits after a reply timeout or a backoff. */
 static void on_timeout(struct node *n, struct snapshot_stream *s)
 {
     struct peer_link *link = stream_link(s);
-    if (!link->up || s->releasing || has_queued_chunks(n, s) || divergence_affects_snapshot(n)) {
+    const bool must_wait =
+        !link->up || s->releasing || has_queued_chunks(n, s) || divergence_affects_snapshot(n);
+    if (must_wait) {
         s->due_us = node_now(n) + reply_timeout_us(n);
     } else if (s->held == NULL) {
         start_transfer(n, s);

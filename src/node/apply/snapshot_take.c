@@ -1,4 +1,5 @@
-/* Decides when a snapshot is due, and has the disk thread save a copy-on-write root of the state. */
+/* Decides when a snapshot is due, and has the disk thread save a copy-on-write root of the
+ * state. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -31,6 +32,7 @@ static void complete_waiter(struct node *n, struct snapshot_waiter *w,
     free(w);
 }
 
+/* Replies to the waiters that need no entry after upto. */
 static void complete_waiters(struct node *n, raft_index upto, const struct node_reply *reply)
 {
     struct snapshot_take *t = &n->snapshot_take;
@@ -60,12 +62,9 @@ static void reply_with_snapshot(struct node *n)
     const struct store_snapshot *s = store_snapshot(n->store);
     struct buffer result = {0};
     write_map(&result, 3);
-    write_text(&result, "index");
-    write_u64(&result, s->last.index);
-    write_text(&result, "term");
-    write_u64(&result, s->last.term);
-    write_text(&result, "bytes");
-    write_u64(&result, s->bytes);
+    write_u64_field(&result, "index", s->last.index);
+    write_u64_field(&result, "term", s->last.term);
+    write_u64_field(&result, "bytes", s->bytes);
     complete_waiters(n, s->last.index,
                      &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&result)});
     buffer_close(&result);
@@ -78,9 +77,11 @@ static bool is_due(const struct node *n)
     const struct snapshot_take *t = &n->snapshot_take;
     const struct node_snapshot_options *o = &n->options.snapshot;
     uint64_t entries = n->apply.last_applied - store_snapshot(n->store)->last.index;
-    bool grown = (o->entries != 0 && entries >= o->entries) ||
-                 (o->bytes != 0 && t->log_bytes >= o->bytes) ||
-                 (o->apply_ms != 0 && t->apply_us >= o->apply_ms * 1000);
+    bool has_grown = (o->entries != 0 && entries >= o->entries) ||
+                     (o->bytes != 0 && t->log_bytes >= o->bytes) ||
+                     (o->apply_ms != 0 && t->apply_us >= o->apply_ms * 1000);
+    /* The log is deleted in whole segments, so a snapshot that covers little of it frees
+     * nothing. */
     bool frees_space =
         store_is_space_low(n->store) && t->log_bytes >= store_segment_bytes(n->store) / 2;
     /* The pause after a successful snapshot must not let the log grow without bound. */
@@ -90,7 +91,7 @@ static bool is_due(const struct node *n)
     if ((is_overdue || repairs) && t->failures == 0) {
         return true;
     }
-    return (grown || frees_space || repairs) && node_now(n) >= t->not_before_us;
+    return (has_grown || frees_space || repairs) && node_now(n) >= t->not_before_us;
 }
 
 bool snapshot_is_state_complete(const struct node *n)
@@ -99,6 +100,8 @@ bool snapshot_is_state_complete(const struct node *n)
            n->apply.last_applied >= n->snapshot_take.not_before_index;
 }
 
+/* Returns true if a save of the snapshot or of the kv history can start. From SHUTDOWN_DRAIN on,
+ * that is possible only during a repair. */
 static bool can_save(const struct node *n)
 {
     return !n->snapshot_take.saving && snapshot_is_state_complete(n) && !n->failed &&
@@ -106,6 +109,7 @@ static bool can_save(const struct node *n)
            store_probe_error(n->store) == NULL;
 }
 
+/* A snapshot needs newer entries than the current one has, unless it replaces a damaged one. */
 static bool can_take_snapshot(const struct node *n)
 {
     const bool overwrites = node_is_repairing(n) && store_damage(n->store)->in_snapshot;
@@ -133,7 +137,8 @@ static void on_save_failed(struct node *n, const struct store_save *save)
                      &(struct node_reply){.err = save->err, .message = save->errmsg.text});
 }
 
-static void on_history_saved(struct store_save *save)
+/* Undoes start_save(). A save without a snapshot needs no other callback. */
+static void end_save(struct store_save *save)
 {
     struct node *n = save->ctx;
     n->snapshot_take.saving = false;
@@ -145,10 +150,11 @@ static void on_save_done(struct store_save *save)
 {
     struct node *n = save->ctx;
     struct snapshot_take *t = &n->snapshot_take;
-    on_history_saved(save);
+    end_save(save);
     t->renew = false;
     state_snapshot_release(n->state, t->root);
     t->root = NULL;
+    /* ERR_EXISTS means that the store already has a snapshot that is at least as new. */
     if (save->err != ERR_OK && save->err != ERR_EXISTS) {
         on_save_failed(n, save);
         return;
@@ -218,11 +224,12 @@ static void take_snapshot(struct node *n)
 void snapshot_take_round(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
+    /* Keep enough disk space free for a snapshot of the current state. */
     store_reserve(n->store,
                   state_bytes(n->state) + state_count(n->state) * SNAPSHOT_PAIR_HEADER_BYTES);
-    if (t->is_history_unsaved && can_save(n)) {
+    if (t->is_history_unsaved && can_save(n)) { /* Without a root, only the history is saved. */
         t->save = (struct store_save){
-            .last = {.index = n->apply.last_applied}, .done = on_history_saved, .ctx = n};
+            .last = {.index = n->apply.last_applied}, .done = end_save, .ctx = n};
         start_save(n);
     }
     bool requested = !STAILQ_EMPTY(&t->waiters) || t->renew;
@@ -270,7 +277,7 @@ void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn re
                                   .ctx = ctx};
     STAILQ_INSERT_TAIL(&t->waiters, w, link);
     t->waiters_count++;
-    reply_with_snapshot(n);
+    reply_with_snapshot(n); /* The current snapshot may already be recent enough. */
     node_request_round(n);
 }
 

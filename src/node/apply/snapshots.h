@@ -46,20 +46,20 @@ struct snapshot_waiter {
 };
 
 struct snapshot_take {
-    bool saving;
+    bool saving; /* `save` is in progress. */
     struct store_save save;
     struct state_snapshot *root; /* While saving, unless only the kv history is saved. */
-    uint64_t start_us;
-    uint64_t log_bytes;      /* Bytes applied since the last snapshot. */
-    uint64_t root_log_bytes; /* Portion covered by root. */
-    uint64_t apply_us;       /* Apply time since the last snapshot. */
-    uint64_t root_apply_us;
+    uint64_t start_us;           /* Time at which root was taken. */
+    uint64_t log_bytes;          /* Bytes applied since the last snapshot. */
+    uint64_t root_log_bytes;     /* Portion covered by root. */
+    uint64_t apply_us;           /* Apply time since the last snapshot. */
+    uint64_t root_apply_us;      /* Portion covered by root. */
     uint64_t not_before_us;      /* Earliest time of the next automatic snapshot. */
     uint64_t retry_us;           /* Retry time after a failure, or 0. */
     uint32_t failures;           /* Consecutive failures. */
-    bool is_history_unsaved;     /* The kv history was replaced with the state. */
+    bool is_history_unsaved;     /* The kv history on disk belongs to a replaced state. */
     bool renew;                  /* The current snapshot must be replaced. */
-    raft_index not_before_index; /* No snapshots until replay reaches this index. */
+    raft_index not_before_index; /* After a rollback, the replay must first reach this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;
     uint32_t waiters_count;
 };
@@ -70,7 +70,7 @@ void snapshot_take_close(struct node *n);
 bool snapshot_is_state_complete(const struct node *n);
 /* Appends the metadata for a snapshot of the current state. */
 void snapshot_encode_current_meta(struct node *n, struct buffer *out);
-/* Starts a snapshot if one is due. */
+/* Reserves disk space for the next snapshot, and starts a save if one is due. */
 void snapshot_take_round(struct node *n);
 /* Requests a snapshot of all entries applied so far. Replies with {index, term, bytes}. */
 void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx);
@@ -101,12 +101,12 @@ struct snapshot_stream {
     uint32_t restarts;                 /* Times the peer discarded the transfer. */
     uint64_t start_us;                 /* For logging. */
     uint64_t moved_us; /* Time when stored_bytes was set. Older replies cannot rewind the stream. */
-    uint64_t due_us;   /* Retransmission deadline. */
+    uint64_t due_us;   /* Time of the next start or retransmission. */
 
     struct store_read_chunk chunk; /* Chunk being read from disk. */
-    bool reading;
-    bool releasing;      /* Release held when the read completes. */
-    uint64_t restart_us; /* Restart time after the release. */
+    bool reading;                  /* That read is in progress. */
+    bool releasing;                /* Release held when the read completes. */
+    uint64_t restart_us;           /* Restart time after the release. */
 };
 
 /* Schedules a transfer requested by the core. Called during a turn. */
@@ -145,13 +145,13 @@ struct snapshot_install {
     struct state_hash hash; /* Expected state hash. */
     struct snapshot_meta meta;
     struct raft_pos receiving; /* Snapshot that the most recent chunk belongs to. */
-    struct raft_pos last;
-    uint64_t bytes;
-    uint64_t start_us; /* Time of the first chunk received. */
-    raft_id sender;    /* Sender of the most recent chunk. */
-    uint64_t fetch_start_us;
-    uint64_t fetch_reply_us; /* Time of the last reply, or fetch_start_us. */
-    bool warned;             /* A failure has been logged. */
+    struct raft_pos last;      /* Snapshot being installed. */
+    uint64_t bytes;            /* Its file size. */
+    uint64_t start_us;         /* Time of the first chunk received. */
+    raft_id sender;            /* Sender of the most recent chunk. */
+    uint64_t fetch_start_us;   /* Start of INSTALL_FETCHING. */
+    uint64_t fetch_reply_us;   /* Time of the last reply, or fetch_start_us. */
+    bool warned;               /* A failure has been logged. */
 };
 
 void snapshot_install_init(struct node *n);

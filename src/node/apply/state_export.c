@@ -74,8 +74,9 @@ static enum err begin_export(struct node *n, const struct snapshot_chunk_request
     return ERR_OK;
 }
 
-/* Returns the bytes at next_bytes, which may be none. Encodes at most one piece to bound the time
- * that a request takes. */
+/* Returns the bytes at next_bytes. Encodes at most one piece, to bound the time that a request
+ * takes. An export that began at a later offset therefore returns nothing until the encoder gets
+ * there. */
 static struct bytes next_chunk(struct state_export *x)
 {
     struct snapshot_encoder *e = &x->encoder;
@@ -85,6 +86,7 @@ static struct bytes next_chunk(struct state_export *x)
     if (x->next_bytes >= e->end_bytes) {
         return (struct bytes){0};
     }
+    /* The piece ends at the file offset end_bytes, so its unread part is its last `left` bytes. */
     size_t left = (size_t)(e->end_bytes - x->next_bytes);
     return bytes_of(e->piece.data + e->piece.size - left, (size_t)min_u64(left, CHUNK_BYTES));
 }
@@ -140,5 +142,5 @@ uint64_t state_export_deadline(const struct node *n)
 
 void state_export_close(struct node *n)
 {
-    state_export_tick(n, UINT64_MAX);
+    state_export_tick(n, UINT64_MAX); /* Expires all exports. */
 }

@@ -133,9 +133,16 @@ enum err stuck_request_resync(struct node *n, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* A snapshot must normally include the entry that this node cannot apply. After an operator's
+ * request there is no such entry, and an idle cluster may never get one at that index. */
 raft_index stuck_required_index(const struct node *n)
 {
     return n->stuck.reason == STUCK_REQUESTED ? n->stuck.at - 1 : n->stuck.at;
+}
+
+const char *node_stuck_reason(const struct node *n)
+{
+    return n->stuck.at != 0 ? n->stuck.text : NULL;
 }
 
 void stuck_clear(struct node *n)
@@ -157,6 +164,7 @@ bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e)
     }
     bool backing_off =
         n->stuck.at == index && n->stuck.reason == STUCK_FAILED && node_now(n) < n->stuck.retry_us;
+    /* A skipped entry does not run, so neither its failures nor its crashes hold it back. */
     if (skip == SKIP_NONE && backing_off) {
         return false;
     }
@@ -176,9 +184,9 @@ bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e)
         stuck_enter(n, index, e, STUCK_OBSOLETE);
         return false;
     }
-    raft_index missing = e->kind == ENTRY_SKIP ? skip_find_missed(n, index, e) : 0;
-    if (missing != 0) {
-        n->stuck.skipped = missing;
+    raft_index missed = e->kind == ENTRY_SKIP ? skip_find_missed(n, index, e) : 0;
+    if (missed != 0) {
+        n->stuck.skipped = missed;
         stuck_enter(n, index, e, STUCK_SKIPPED);
         return false;
     }
@@ -225,11 +233,6 @@ static void poll_peers(struct node *n)
     }
 }
 
-const char *node_stuck_reason(const struct node *n)
-{
-    return n->stuck.at != 0 ? n->stuck.text : NULL;
-}
-
 bool stuck_peer_applied(struct node *n, raft_id peer, raft_index *applied)
 {
     const struct peer_link *link = peers_find(n, peer);
@@ -260,6 +263,7 @@ void stuck_round(struct node *n)
     }
 }
 
+/* Returns true if the peer's state is recent enough to resync from. */
 static bool has_applied_entry(struct node *n, raft_id peer)
 {
     raft_index applied;

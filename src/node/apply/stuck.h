@@ -36,10 +36,12 @@ struct stuck {
     uint64_t transfer_us;                     /* Earliest time of the next leadership transfer. */
 };
 
+/* Takes over the crashes that the guardian has recorded for previous processes. */
 void stuck_init(struct node *n);
 /* Returns true if the entry can be applied. May mark the node as stuck. */
 bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e);
-/* Marks the node as stuck at the entry. */
+/* Marks the node as stuck at the entry, and fails its pending commands. Does nothing if the node is
+ * already stuck there, even for another reason. */
 void stuck_enter(struct node *n, raft_index index, const struct entry *e, enum stuck_reason reason);
 /* Enters STUCK_FAILED. The entry had no effect and is retried later. */
 void stuck_failed(struct node *n, raft_index index, const struct entry *e, const char *errmsg);
@@ -52,6 +54,7 @@ void stuck_clear(struct node *n);
 /* Gets a peer's applied index. Returns false if there is no recent report. Peers are polled only
  * while this node is stuck. */
 bool stuck_peer_applied(struct node *n, raft_id peer, raft_index *applied);
+/* Starts a rollback to the local snapshot if that undoes a skipped entry. */
 void stuck_round(struct node *n);
 void stuck_tick(struct node *n, uint64_t now_us);
 uint64_t stuck_deadline(const struct node *n);
