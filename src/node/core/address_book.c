@@ -53,6 +53,7 @@ bool address_book_apply(const struct address_book *book, struct membership *memb
     return changed;
 }
 
+/* Stores the record if it is the newest address known for a current member. Returns true if so. */
 static bool add_record(struct address_book *book, const struct membership *members,
                        const struct address_record *record)
 {
@@ -64,7 +65,8 @@ static bool add_record(struct address_book *book, const struct membership *membe
     if (known != NULL && !supersedes(record, known->version, known->address)) {
         return false;
     }
-    /* Keeping at most one record per current member guarantees a free slot. */
+    /* Drop this member's old record and those of former members. At most one record per current
+     * member remains, which guarantees a free slot. */
     for (uint32_t i = book->count; i-- > 0;) {
         if (book->at[i].id == record->id || membership_find(members, book->at[i].id) == NULL) {
             book->at[i] = book->at[--book->count];

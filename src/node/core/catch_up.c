@@ -4,8 +4,11 @@
 void catch_up_on_message(struct node *n, const struct raft_message *m)
 {
     struct catch_up *c = &n->catch_up;
-    if (c->done || m->type != RAFT_MESSAGE_APPEND || m->from != raft_leader(n->raft) ||
-        m->term != raft_current_term(n->raft) || m->term == c->term) {
+    const bool is_leader_append = m->type == RAFT_MESSAGE_APPEND &&
+                                  m->from == raft_leader(n->raft) &&
+                                  m->term == raft_current_term(n->raft);
+    /* Only the first append of a term counts. Otherwise, the goal would keep moving under load. */
+    if (c->done || !is_leader_append || m->term == c->term) {
         return;
     }
     c->term = m->term;
@@ -35,9 +38,10 @@ static bool is_founder(const struct node *n)
            membership_find(&first, n->id) != NULL;
 }
 
-/* A node starts at the end of the log that it had. A node without a log starts where it joins, and a
- * founding member has joined at the first entry, however late it hears from the leader. Entries that
- * a snapshot has replaced in the meantime count as earlier ones. */
+/* Returns the last entry that precedes this process. That is normally the end of the replayed log.
+ * A node that had no log starts at the commit index that it found when it joined, unless it is a
+ * founding member, for which every entry is new. In each case, the entries that a snapshot has
+ * replaced in the meantime count as earlier ones. */
 static raft_index find_start_index(const struct node *n)
 {
     const struct catch_up *c = &n->catch_up;
@@ -53,21 +57,23 @@ static void finish(struct node *n)
     n->catch_up.start_index = find_start_index(n);
 }
 
+/* Tests the conditions that catch_up.h lists. kv is the first state machine to be installed. */
+static bool has_current_state(const struct node *n)
+{
+    const raft_index applied = n->apply.last_applied;
+    struct machine_info first;
+    return raft_leader(n->raft) != 0 && applied >= n->catch_up.index &&
+           raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
+           (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
+}
+
 void catch_up_round(struct node *n)
 {
-    struct catch_up *c = &n->catch_up;
-    if (c->done) {
+    if (n->catch_up.done) {
         return;
     }
-    if (n->stuck.at != 0) { /* A stuck node cannot advance further. */
-        finish(n);
-        return;
-    }
-    raft_index applied = n->apply.last_applied;
-    struct machine_info first;
-    if (raft_leader(n->raft) != 0 && applied >= c->index &&
-        raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
-        (n->options.kv_source == NULL || machines_list(n->machines, 0, &first))) {
+    /* A stuck node cannot advance further, so there is nothing to wait for. */
+    if (n->stuck.at != 0 || has_current_state(n)) {
         finish(n);
     }
 }

@@ -27,11 +27,12 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
     };
     membership_to_raft(&n->members.stack[0].members, &boot.members);
     struct guardian_page *page = n->ports.page;
-    bool known = guardian_page_read_promise(page, &boot.promise);
+    bool is_intact = guardian_page_read_promise(page, &boot.promise);
     /* A promise is acknowledged only after the leader's term is durable. */
     bool may_have_promised = !recovered->fresh && recovered->term > 0;
-    if ((page->guardian_is_new && may_have_promised) || !known) {
-        /* Earlier promises are unknown, so wait until the longest possible one has expired. */
+    if ((page->guardian_is_new && may_have_promised) || !is_intact) {
+        /* Earlier promises are unknown, so wait until the longest possible one has expired. The
+         * drift counts twice, because the leader's clock may be slow while this one is fast. */
         uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
         page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
     }
@@ -70,6 +71,7 @@ int64_t node_wall_ms(const struct node *n)
 int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us)
 {
     int64_t wall_ms = node_wall_ms(n);
+    /* Clocks are compared by their origins: the reading minus the local monotonic time. */
     int64_t origin_ms = wall_ms - (int64_t)(now_us / 1000);
     if (node_is_clock_disputed(n) && n->health.earliest_origin_ms < origin_ms) {
         return clamp_wall_ms(wall_ms - (origin_ms - n->health.earliest_origin_ms));

@@ -9,6 +9,7 @@ struct store_recovered;
 /* Creates the Raft core from the recovered state. The caller restores the log entries. */
 void node_start_raft(struct node *n, const struct store_recovered *recovered,
                      int64_t cluster_time_ms);
+/* Returns the local monotonic time in microseconds. */
 uint64_t node_now(const struct node *n);
 /* These return the cluster time and wall-clock time, within the range allowed in an entry. */
 int64_t node_cluster_time_ms(const struct node *n);
@@ -28,6 +29,7 @@ bool node_is_leader(const struct node *n);
 bool node_is_installing_snapshot(const struct node *n);
 /* Returns true while the node is replacing damaged files (apply/repair.h). */
 bool node_is_repairing(const struct node *n);
+/* Asks the driver to call node_round_end(). Does nothing before the node has started. */
 void node_request_round(struct node *n);
 /* Reports a fatal error. */
 void node_fail(struct node *n, enum err err, const char *message);

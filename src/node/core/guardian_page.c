@@ -1,23 +1,25 @@
 /* The node's side of the page shared with its guardian (port/guardian_page.h). */
-#include <stdio.h>
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/text.h"
 #include "node/node_internal.h"
 
+/* Begins a write under a seqlock. An odd sequence number tells readers that the fields are
+ * changing. */
 static void begin_write(_Atomic uint32_t *seq)
 {
     /* The sequence is already odd if the previous process crashed during a write. */
-    uint32_t now = atomic_load_explicit(seq, memory_order_relaxed);
-    atomic_store_explicit(seq, now | 1, memory_order_relaxed);
+    uint32_t current = atomic_load_explicit(seq, memory_order_relaxed);
+    atomic_store_explicit(seq, current | 1, memory_order_relaxed);
     atomic_thread_fence(memory_order_release);
 }
 
 static void end_write(_Atomic uint32_t *seq)
 {
-    uint32_t now = atomic_load_explicit(seq, memory_order_relaxed);
-    ASSERT((now & 1) == 1);
-    atomic_store_explicit(seq, now + 1, memory_order_release);
+    uint32_t current = atomic_load_explicit(seq, memory_order_relaxed);
+    ASSERT((current & 1) == 1);
+    atomic_store_explicit(seq, current + 1, memory_order_release);
 }
 
 void guardian_page_write_promise(struct guardian_page *page, const struct raft_promise *promise)
@@ -54,11 +56,6 @@ void guardian_page_set_work(struct node *n, uint64_t work)
     atomic_store_explicit(&page->work, work, memory_order_release);
 }
 
-static void copy_text(char *out, size_t capacity, const char *text)
-{
-    snprintf(out, capacity, "%s", text);
-}
-
 void guardian_page_write_identity(struct node *n)
 {
     struct guardian_page *page = n->ports.page;
@@ -80,8 +77,8 @@ void guardian_page_write_peers(struct node *n)
         }
         struct guardian_peer *peer = &page->peers[page->peers_count++];
         peer->id = m->id;
-        copy_text(peer->name, sizeof peer->name, m->name);
-        copy_text(peer->address, sizeof peer->address, address_book_resolve(&n->address_book, m));
+        text_copy(peer->name, sizeof peer->name, m->name);
+        text_copy(peer->address, sizeof peer->address, address_book_resolve(&n->address_book, m));
     }
     end_write(&page->peers_seq);
 }

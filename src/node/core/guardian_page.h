@@ -18,6 +18,7 @@ static inline void guardian_page_update_work(struct guardian_page *page, uint64_
 {
     atomic_store_explicit(&page->work, work, memory_order_relaxed);
 }
+/* These publish this node's ID, and the IDs, names and addresses of the other members. */
 void guardian_page_write_identity(struct node *n);
 void guardian_page_write_peers(struct node *n);
 

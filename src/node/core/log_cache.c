@@ -27,6 +27,7 @@ raft_index log_cache_last(const struct log_cache *c)
     return c->first + c->count - 1;
 }
 
+/* Returns the entry at a position that counts from the oldest entry. */
 static struct log_cache_entry *slot(const struct log_cache *c, size_t position)
 {
     return &c->ring[(c->head + position) & (c->capacity - 1)];

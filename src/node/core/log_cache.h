@@ -17,7 +17,7 @@ struct log_cache_entry {
 struct log_cache {
     struct log_cache_entry *ring;
     size_t capacity; /* power of two, or 0 */
-    size_t head;
+    size_t head;     /* Slot of the oldest entry. */
     size_t count;
     raft_index first;  /* Oldest index; last + 1 when empty. */
     size_t body_bytes; /* Total size of entry bodies. */

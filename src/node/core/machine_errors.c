@@ -9,7 +9,7 @@
 #include "node/node_internal.h"
 #include "wire/view.h"
 
-enum { ERROR_SHOWN_US = 120000000 }; /* as for the errors of scripts */
+enum { ERROR_SHOWN_US = 120000000 }; /* Time for which an error remains a health problem. */
 
 void machine_errors_close(struct node *n)
 {
@@ -75,9 +75,12 @@ static bool is_app_loaded(const struct node *n, const char *app)
     struct slice apps = n->scripts != NULL ? script_host_apps(n->scripts) : (struct slice){0};
     struct reader r = reader_of(slice_bytes(apps));
     bool is_loaded = false;
-    for (uint32_t left = read_array(&r); left > 0 && !is_loaded; left--) {
+    for (uint32_t left = read_array(&r); left > 0; left--) {
         char name[SCRIPT_NAME_MAX];
-        is_loaded = strcmp(view_text(read_raw(&r), "app", name, sizeof name), app) == 0;
+        if (strcmp(view_text(read_raw(&r), "app", name, sizeof name), app) == 0) {
+            is_loaded = true;
+            break;
+        }
     }
     slice_close(&apps);
     return is_loaded;

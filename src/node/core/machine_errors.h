@@ -27,7 +27,8 @@ struct machine_errors {
 void machine_errors_close(struct node *n);
 /* Records that an app has loaded a state machine. */
 void machine_errors_set_app(struct node *n, const char *machine, const char *app);
-/* Records the failure of the last call of an installed state machine, and adds the line to errmsg. */
+/* Records the failure of the last call of an installed state machine, and adds the source line
+ * of the error to errmsg. */
 void machine_errors_add(struct node *n, struct bytes machine, struct errmsg *errmsg);
 void machine_errors_check_health(struct node *n, struct problems *out);
 

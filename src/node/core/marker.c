@@ -13,7 +13,8 @@ static struct marker *marker_of_job(struct executor_job *job)
     return (struct marker *)((char *)job - offsetof(struct marker, job));
 }
 
-/* Runs on the disk thread, except while the node is opened. */
+/* Writes job_value, or removes the file if that is 0. Runs on the disk thread, except while the
+ * node is opened. */
 static void save(struct executor_job *job)
 {
     struct marker *m = marker_of_job(job);
@@ -72,6 +73,14 @@ void marker_refresh(struct marker *m)
     }
 }
 
+/* Like marker_set(), but blocks. */
+static void save_now(struct marker *m, uint64_t value)
+{
+    m->value = m->job_value = value;
+    save(&m->job);
+    finish_save(&m->job);
+}
+
 enum err marker_open(struct marker *m, struct node *n, const char *name, uint64_t fallback,
                      struct errmsg *errmsg)
 {
@@ -81,15 +90,13 @@ enum err marker_open(struct marker *m, struct node *n, const char *name, uint64_
     enum err e = small_file_read(n->ports.fs, name, &text, errmsg);
     if (e == ERR_OK && strtoull(buffer_text(&text), &rest, 16) == n->id) {
         m->value = strtoull(rest, NULL, 10);
+    } else if (e == ERR_OK) {
+        /* The file has another ID. Remove it, because it would count again if it were damaged. */
+        save_now(m, 0);
     } else if (e != ERR_NOT_FOUND && !err_is_transient(e)) {
-        /* A file with another ID is removed, because damage would make it count again. A damaged one
-         * gets the current ID now, so that `recover` invalidates it. */
-        if (e != ERR_OK) {
-            log_warn(n->ports.log, "quarantine marker is damaged", log_text("file", name));
-            m->value = m->job_value = fallback;
-        }
-        save(&m->job);
-        finish_save(&m->job);
+        /* Rewrite the damaged file with the current ID, so that `recover` can invalidate it. */
+        log_warn(n->ports.log, "quarantine marker is damaged", log_text("file", name));
+        save_now(m, fallback);
     }
     buffer_close(&text);
     return err_is_transient(e) ? e : ERR_OK;

@@ -26,6 +26,13 @@ static struct membership_invitation *find_invitation(struct membership *m, const
     return NULL;
 }
 
+/* Returns true for the token with which a new node takes the place of a replaced member. Such an
+ * invitation reserves the name and the address of that member. */
+static bool is_replacement_token(const struct membership_invitation *invited)
+{
+    return membership_has_token(invited) && invited->address[0] != 0;
+}
+
 /* Returns the name of the member or invitation that uses this address, or NULL. */
 static const char *find_member_by_address(const struct membership *m, const char *address)
 {
@@ -148,7 +155,7 @@ static void drop_expired_invitations(struct membership *m, int64_t now_ms)
 {
     for (uint32_t i = m->invited_count; i-- > 0;) {
         const struct membership_invitation *invited = &m->invited[i];
-        if (membership_has_token(invited) && invited->address[0] == 0 &&
+        if (membership_has_token(invited) && !is_replacement_token(invited) &&
             now_ms >= invited->expires_ms) {
             membership_withdraw(m, invited);
         }
@@ -189,6 +196,7 @@ static void next_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
     } while (membership_find_name(m, out) != NULL || membership_find_invitation(m, out) != NULL);
 }
 
+/* Returns true if a member has this key. The zero key stands for no key, and is never in use. */
 static bool is_key_in_use(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
 {
     for (uint32_t i = 0; i < m->count; i++) {
@@ -199,6 +207,7 @@ static bool is_key_in_use(const struct membership *m, const uint8_t key[MEMBER_K
     return false;
 }
 
+/* Checks a join request with a valid token that does not come from an existing member. */
 static enum err check_new_member(const struct membership *m, const struct member_change *change,
                                  struct errmsg *errmsg)
 {
@@ -210,7 +219,7 @@ static enum err check_new_member(const struct membership *m, const struct member
             errmsg, ERR_NOT_FOUND,
             "cannot join: this ID or key belongs to a removed member. Use an empty data directory");
     }
-    if (change->address[0] == 0) {
+    if (change->address[0] == 0) { /* The sender believes that it is a member already. */
         return err_format(
             errmsg, ERR_NOT_FOUND,
             "cannot refresh the member list: no member of this cluster has this ID and "
@@ -232,6 +241,7 @@ static enum err existing_member_error(const char *name, const char *address, str
                       name, address, name);
 }
 
+/* Adds the joining node as a learner, and consumes one use of its invitation. */
 static enum err add_member(struct membership *m, struct membership_invitation *invited,
                            const struct member_change *change, struct errmsg *errmsg)
 {
@@ -240,7 +250,7 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     memcpy(member.address, change->address, sizeof member.address);
     memcpy(member.key, change->key, sizeof member.key);
     memcpy(member.token, change->token, sizeof member.token);
-    bool is_replacement = invited->address[0] != 0;
+    bool is_replacement = is_replacement_token(invited);
     if (is_replacement && member.name[0] != 0 && strcmp(member.name, invited->name) != 0) {
         return err_format(errmsg, ERR_CONFLICT,
                           "cannot join as %s: this token is reserved for replacing %s", member.name,
@@ -248,7 +258,7 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     }
     if (is_replacement) {
         memcpy(member.name, invited->name, sizeof member.name);
-        invited->address[0] = 0;
+        invited->address[0] = 0; /* Release the address, which the new member may reuse. */
     } else if (member.name[0] == 0) {
         next_name(m, member.name);
     }
@@ -259,6 +269,8 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     if (find_name(m, member.name) != NULL) {
         return existing_member_error(member.name, "another address", errmsg);
     }
+    /* Names are unique across members and invitations. The member may take the name of its own
+     * invitation only with the last use, which withdraws the invitation. */
     const struct membership_invitation *other = find_invitation(m, member.name);
     if (other != NULL && (other != invited || invited->uses > 1)) {
         return err_format(errmsg, ERR_CONFLICT,
@@ -269,6 +281,7 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     if (--invited->uses == 0) {
         membership_withdraw(m, invited);
     }
+    /* This check comes last, because a withdrawn invitation makes room for the member. */
     if (m->count + m->invited_count == RAFT_MEMBERS_MAX) {
         return err_format(errmsg, ERR_TOO_LARGE, "the cluster has reached the limit of %d members",
                           RAFT_MEMBERS_MAX);
@@ -283,8 +296,8 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
 static enum err refresh_member(struct membership *m, struct membership_invitation *invited,
                                struct membership_member *member, struct errmsg *errmsg)
 {
-    const struct membership_invitation used = *invited;
-    if (used.address[0] != 0) {
+    const struct membership_invitation used = *invited; /* A withdrawal overwrites *invited. */
+    if (is_replacement_token(&used)) {
         return err_format(
             errmsg, ERR_CONFLICT,
             "cannot refresh %s: this token is reserved for replacing %s. Create another "
@@ -328,10 +341,10 @@ static enum err join_member(struct membership *m, const struct member_change *ch
 
 static enum err promote(struct membership_member *member)
 {
-    bool voter = member->voter;
+    bool was_voter = member->voter;
     member->voter = true;
     member->will_vote = false;
-    return voter ? ERR_EXISTS : ERR_OK;
+    return was_voter ? ERR_EXISTS : ERR_OK;
 }
 
 static void set_invitation_token(struct membership_invitation *invited,
@@ -347,9 +360,10 @@ static enum err reissue_replacement(struct membership *m, const struct member_ch
                                     struct errmsg *errmsg)
 {
     struct membership_invitation *invited = find_invitation(m, change->name);
-    if (invited == NULL || invited->address[0] == 0) {
+    if (invited == NULL || invited->address[0] == 0) { /* A replacement always has an address. */
         return unknown_member_error(m, change->name, errmsg);
     }
+    /* A replacement by address needs no token, and a retried request brings the same one. */
     if (!membership_has_token(invited) || find_invitation_by_token(m, change) == invited) {
         return ERR_EXISTS;
     }
@@ -357,6 +371,7 @@ static enum err reissue_replacement(struct membership *m, const struct member_ch
     return ERR_OK;
 }
 
+/* Removes a member, and invites a node to take over its name and its role. */
 static enum err replace_member(struct membership *m, const struct member_change *change,
                                struct errmsg *errmsg)
 {
@@ -364,7 +379,6 @@ static enum err replace_member(struct membership *m, const struct member_change 
     if (member == NULL) {
         return reissue_replacement(m, change, errmsg);
     }
-    static const uint8_t none[MEMBER_KEY_BYTES];
     const struct membership_member old = *member;
     enum err e = remove_member(m, member, errmsg);
     if (e != ERR_OK) {
@@ -374,7 +388,8 @@ static enum err replace_member(struct membership *m, const struct member_change 
     *invited = (struct membership_invitation){.will_vote = old.voter || old.will_vote};
     memcpy(invited->name, old.name, sizeof invited->name);
     memcpy(invited->address, old.address, sizeof invited->address);
-    if (memcmp(old.key, none, sizeof none) != 0) {
+    const bool has_key = !membership_has_key(&old, NULL);
+    if (has_key) {
         set_invitation_token(invited, change);
     }
     return ERR_OK;

@@ -29,7 +29,8 @@ struct member_change {
     int64_t expires_ms;              /* Token expiration in cluster time. */
 };
 
-/* Applies one change to m. now_ms is the cluster time. Errors:
+/* Applies one change to m. now_ms is the cluster time. A failed change may leave m partly modified,
+ * so pass a copy. Errors:
  *   EXISTS  the change is already in effect (errmsg is not set)
  *   DENIED  invalid or expired token
  *   BUSY    the node to promote has not joined yet

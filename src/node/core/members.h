@@ -21,6 +21,7 @@ struct members {
 
 void members_init(struct node *n);
 void members_close(struct node *n);
+/* Returns the newest membership in the log, which may be uncommitted. */
 const struct membership *members_current(const struct node *n);
 /* Returns the membership in effect at index. */
 const struct membership *members_at(const struct node *n, raft_index index);
@@ -30,11 +31,13 @@ void members_replace(struct node *n, raft_index index, const struct membership *
 enum err members_append(struct node *n, raft_index index, struct bytes payload);
 /* Like members_append(), but takes an entry body that was validated on receipt. */
 void members_append_received(struct node *n, raft_index index, struct bytes body);
+/* Reverts the configurations at and after `from`. */
 void members_truncate(struct node *n, raft_index from);
-/* Returns the latest membership known to be committed. */
+/* Returns the oldest membership on the stack, which is the latest one that has been applied. */
 const struct membership *members_committed(const struct node *n);
 /* Returns a member's name, or "" if the ID is unknown. */
 const char *members_name(const struct node *n, raft_id id);
+/* Returns the peer address of a current member, or "" if the ID is unknown. */
 const char *members_address(const struct node *n, raft_id id);
 
 /* Drops the configurations that were superseded at or before a committed index. */

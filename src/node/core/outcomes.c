@@ -6,6 +6,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
+/* An export must fit into one piece of the saved changes (struct store_changes). */
 enum { EXPORTED_MAX = STORE_ENTRY_BYTES_MAX / 2 };
 
 void outcomes_close(struct outcomes *o)
@@ -31,7 +32,8 @@ void outcomes_compact(struct outcomes *o, raft_index upto)
 void outcomes_set_end(struct outcomes *o, raft_index last_applied)
 {
     const raft_index end = last_applied + 1;
-    if (o->first == 0 || end < o->first || end - o->first > o->list.size) {
+    const bool reaches_end = o->first != 0 && end >= o->first && end - o->first <= o->list.size;
+    if (!reaches_end) {
         o->first = end;
     }
     o->list.size = end - o->first;

@@ -11,7 +11,7 @@
 
 /* Covers the entries from `first` up to the last applied one, which may be none. */
 struct outcomes {
-    raft_index first;
+    raft_index first;   /* 0 until the first outcomes_set_end() or outcomes_import(). */
     struct buffer list; /* of commit_outcome */
 };
 

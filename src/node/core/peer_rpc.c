@@ -20,13 +20,18 @@ void peer_rpc_init(struct node *n)
     n->peer_rpc.next_msgid = (uint32_t)entropy_u64(n->ports.entropy);
 }
 
-static void complete_request(struct node *n, struct peer_rpc_pending *r,
-                             const struct node_reply *reply)
+static void free_request(struct node *n, struct peer_rpc_pending *r)
 {
     TAILQ_REMOVE(&n->peer_rpc.waiting, r, link);
     n->peer_rpc.count--;
-    node_reply_later(n, r->reply, r->ctx, reply);
     free(r);
+}
+
+static void complete_request(struct node *n, struct peer_rpc_pending *r,
+                             const struct node_reply *reply)
+{
+    node_reply_later(n, r->reply, r->ctx, reply);
+    free_request(n, r);
 }
 
 /* Fails a request that received no response. */
@@ -54,7 +59,8 @@ bool peer_rpc_is_half_full(const struct node *n)
 }
 
 /* Registers a pending request and encodes it into the scratch buffer. */
-static void prepare_request(struct node *n, const struct peer_rpc_call *q, struct bytes params)
+static struct peer_rpc_pending *prepare_request(struct node *n, const struct peer_rpc_call *q,
+                                                struct bytes params)
 {
     struct peer_rpc_pending *r = NEW(struct peer_rpc_pending);
     *r = (struct peer_rpc_pending){.msgid = ++n->peer_rpc.next_msgid,
@@ -68,6 +74,7 @@ static void prepare_request(struct node *n, const struct peer_rpc_call *q, struc
     n->peer_rpc.count++;
     buffer_clear(&n->scratch);
     rpc_write_request(&n->scratch, r->msgid, bytes_of_string(q->method), params);
+    return r;
 }
 
 void peer_rpc_send(struct node *n, const struct peer_rpc_call *q, struct bytes params)
@@ -102,14 +109,11 @@ enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_cal
     if (peer_rpc_is_half_full(n)) { /* Reserve half for normal-priority requests. */
         return ERR_BUSY;
     }
-    prepare_request(n, q, params);
+    struct peer_rpc_pending *r = prepare_request(n, q, params);
     if (peers_send_low_priority(n, q->to, buffer_bytes(&n->scratch))) {
         return ERR_OK;
     }
-    struct peer_rpc_pending *r = TAILQ_LAST(&n->peer_rpc.waiting, peer_rpc_list);
-    TAILQ_REMOVE(&n->peer_rpc.waiting, r, link);
-    n->peer_rpc.count--;
-    free(r);
+    free_request(n, r);
     return ERR_BUSY;
 }
 

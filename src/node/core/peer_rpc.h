@@ -14,14 +14,14 @@ struct peer_rpc_pending {
     uint32_t msgid;
     raft_id to;
     uint64_t deadline_us;
-    bool mutating;
+    bool mutating; /* This and the following fields are those of struct peer_rpc_call. */
     bool removes_self;
     node_reply_fn reply;
     void *ctx;
 };
 
 struct peer_rpc {
-    TAILQ_HEAD(peer_rpc_list, peer_rpc_pending) waiting;
+    TAILQ_HEAD(, peer_rpc_pending) waiting;
     uint32_t count;
     uint32_t next_msgid;
 };
@@ -35,6 +35,7 @@ struct peer_rpc_call {
     node_reply_fn reply;
     void *ctx;
 };
+
 void peer_rpc_init(struct node *n);
 void peer_rpc_close(struct node *n);
 /* Returns true if too many requests are pending to forward another client request. */
@@ -42,6 +43,8 @@ bool peer_rpc_is_full(const struct node *n);
 /* Returns true if the limit for ordinary users has been reached. The other half of the capacity is
  * reserved for administrators. */
 bool peer_rpc_is_half_full(const struct node *n);
+/* Sends a request. The reply callback runs exactly once, and never during this call. The limits
+ * above are not enforced here. */
 void peer_rpc_send(struct node *n, const struct peer_rpc_call *q, struct bytes params);
 /* Calls a method on a peer. Fails with TIMEOUT or UNREACHABLE if no response arrives. */
 void peer_rpc_request(struct node *n, raft_id to, const char *method, struct bytes params,
@@ -52,7 +55,8 @@ void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, s
 void peer_rpc_notify(struct node *n, raft_id to, const char *method, struct bytes params);
 /* Overtakes the frames that wait for the link, which must be congested. params must be small. */
 void peer_rpc_notify_urgently(struct node *n, raft_id to, const char *method, struct bytes params);
-/* Sends a request behind the Raft traffic. Errors: BUSY (queue full). */
+/* Sends a request behind the Raft traffic. Errors: BUSY (queue full), in which case the reply
+ * callback is not called. */
 enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_call *q,
                                        struct bytes params);
 void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m);

@@ -78,6 +78,8 @@ static void ensure_link(struct node *n, raft_id id)
     }
 }
 
+/* ---- The set of peers ------------------------------------------------------------------------ */
+
 /* Set of peers to connect to. An ID of 0 is resolved by the handshake. */
 struct peer_set {
     struct transport_peer peers[PEER_LINKS_MAX];
@@ -100,10 +102,16 @@ static void peer_set_add(const struct node *n, struct peer_set *set, raft_id id,
     /* Skip any other member that has this node's address, because this node has replaced that
      * member. */
     bool is_own = id == n->id || (address[0] != 0 && strcmp(address, n->peer_address) == 0);
-    if (!is_own && set->count < PEER_LINKS_MAX && (id == 0 || !peer_set_contains(set, id))) {
+    bool is_duplicate = id != 0 && peer_set_contains(set, id);
+    if (!is_own && !is_duplicate && set->count < PEER_LINKS_MAX) {
         set->peers[set->count++] =
             (struct transport_peer){.id = id, .name = name, .address = address};
     }
+}
+
+bool peers_needs_initial_member(const struct node *n, uint32_t i)
+{
+    return n->cluster_id == 0 && n->bootstrap.is_coordinator && n->bootstrap.initial.at[i].id == 0;
 }
 
 /* Adds the nodes whose IDs are not known yet: initial members and invited nodes. */
@@ -134,6 +142,24 @@ static void add_member_peers(struct node *n, struct peer_set *set, const struct 
     }
 }
 
+/* Frees the links to peers that are not in the set. A link with a disk read in progress is only
+ * marked as down, because the read points into it. A later call frees it. */
+static void drop_former_links(struct node *n, const struct peer_set *set)
+{
+    for (uint32_t i = n->peers.links_count; i-- > 0;) {
+        struct peer_link *link = n->peers.links[i];
+        if (peer_set_contains(set, link->id)) {
+            continue;
+        }
+        peers_stop_snapshot(n, link);
+        link->up = false; /* The transport reports no link-down event for removed peers. */
+        if (!link->reading && !link->stream.reading) {
+            free_link(link);
+            n->peers.links[i] = n->peers.links[--n->peers.links_count];
+        }
+    }
+}
+
 void peers_sync_members(struct node *n)
 {
     struct peer_set set = {.count = 0};
@@ -146,19 +172,7 @@ void peers_sync_members(struct node *n)
         add_member_peers(n, &set, &n->members.stack[i].members);
     }
     add_unidentified_peers(n, &set);
-    /* Free former peers, unless they have a disk read in progress. */
-    for (uint32_t i = n->peers.links_count; i-- > 0;) {
-        struct peer_link *link = n->peers.links[i];
-        if (peer_set_contains(&set, link->id)) {
-            continue;
-        }
-        peers_stop_snapshot(n, link);
-        link->up = false; /* The transport reports no link-down event for removed peers. */
-        if (!link->reading && !link->stream.reading) {
-            free_link(link);
-            n->peers.links[i] = n->peers.links[--n->peers.links_count];
-        }
-    }
+    drop_former_links(n, &set);
     for (uint32_t i = 0; i < set.count; i++) {
         if (set.peers[i].id != 0) {
             ensure_link(n, set.peers[i].id);
@@ -169,6 +183,8 @@ void peers_sync_members(struct node *n)
         guardian_page_write_peers(n);
     }
 }
+
+/* ---- Frames and cached entries --------------------------------------------------------------- */
 
 void peers_send_frame(struct node *n, raft_id to, struct bytes frame)
 {
@@ -263,7 +279,7 @@ static bool send_append_from_cache(struct node *n, const struct raft_message *m)
     return true;
 }
 
-/* ---- entries from disk ---------------------------------------------------------------------- */
+/* ---- Appends that wait for a disk read ------------------------------------------------------- */
 
 static void drain_held_appends(struct node *n, struct peer_link *link);
 
@@ -298,15 +314,16 @@ static bool send_held(struct node *n, struct peer_link *link, struct held_append
     uint32_t rest = m->append.count - count;
     m->append.count = count;
     encode_and_send(n, m, entries);
+    /* What remains in the queue is an append of the unsent entries. */
     m->append.prev.index += count;
     m->append.prev.term = entries[count - 1].term;
     m->append.count = rest;
     return rest > 0;
 }
 
-/* The core retransmits the append. A repair replaces damaged entries that have been applied with a
- * snapshot (apply/repair.h). Any other damage is fatal for a leader: it could never replicate the
- * entries, yet its heartbeats would prevent an election. */
+/* Handles a failed read, whose append the core will retransmit. If the damaged entries have been
+ * applied, a repair replaces them with a snapshot (apply/repair.h). Any other damage is fatal for a
+ * leader: it could never replicate the entries, yet its heartbeats would prevent an election. */
 static void on_read_failed(struct node *n, const struct peer_link *link,
                            const struct held_append *held)
 {
@@ -397,6 +414,8 @@ static void hold_append(struct node *n, struct peer_link *link, const struct raf
     drain_held_appends(n, link);
 }
 
+/* ---- Choosing how to send a message ---------------------------------------------------------- */
+
 static void send_urgent(struct node *n, const struct raft_message *m)
 {
     buffer_clear(&n->scratch);
@@ -443,11 +462,17 @@ void peers_send(struct node *n, const struct raft_message *m)
         send_heartbeat(n, m);
     } else {
         struct peer_link *link = peers_find(n, m->to);
-        if (link != NULL && (link->held_count > 0 || !send_append_from_cache(n, m))) {
+        if (link == NULL) {
+            return;
+        }
+        /* An append must not overtake those that wait for a disk read. */
+        if (link->held_count > 0 || !send_append_from_cache(n, m)) {
             hold_append(n, link, m);
         }
     }
 }
+
+/* ---- Addresses ------------------------------------------------------------------------------- */
 
 const char *peers_client_address(struct node *n, raft_id id)
 {
@@ -473,10 +498,7 @@ const char *node_leader_http_address(struct node *n)
     return address[0] != 0 ? address : NULL;
 }
 
-bool peers_needs_initial_member(const struct node *n, uint32_t i)
-{
-    return n->cluster_id == 0 && n->bootstrap.is_coordinator && n->bootstrap.initial.at[i].id == 0;
-}
+/* ---- Releasing a snapshot stream ------------------------------------------------------------- */
 
 void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
 {

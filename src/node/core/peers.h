@@ -36,9 +36,9 @@ struct peer_link {
     char http_address[MEMBER_ADDRESS_MAX + 1];   /* Empty if unknown or disabled. */
     /* Last committed entry that the peer acknowledged; see rollback.h. */
     struct raft_pos acknowledged;
-    STAILQ_HEAD(, held_append) held;
+    STAILQ_HEAD(, held_append) held; /* In the order of sending. */
     uint32_t held_count;
-    bool reading;
+    bool reading; /* `read` is in progress, for the first held append. */
     struct store_read read;
     struct snapshot_stream stream;
     struct peer_health health;
@@ -63,6 +63,7 @@ struct peers {
 
 void peers_init(struct peers *s);
 void peers_close(struct node *n);
+/* Sends a message of the core. Like any frame, it may be dropped. */
 void peers_send(struct node *n, const struct raft_message *m);
 void peers_send_frame(struct node *n, raft_id to, struct bytes frame);
 /* Sends a small frame ahead of the frames that wait for a congested link. */
@@ -86,6 +87,7 @@ bool peers_needs_initial_member(const struct node *n, uint32_t i);
 /* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
  * its callback completes the release. */
 void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us);
+/* Releases the snapshot without scheduling a restart. */
 void peers_stop_snapshot(struct node *n, struct peer_link *link);
 
 #endif

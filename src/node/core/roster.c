@@ -34,7 +34,8 @@ const struct membership *roster_newest_members(const struct node *n)
                                                             : members_current(n);
 }
 
-/* Returns true if the log may list members whose removal the roster no longer records. */
+/* Returns true if the log may list members whose removal the roster no longer records. A full list
+ * of removals may have evicted its oldest records. */
 static bool log_may_predate_removals(const struct node *n)
 {
     const struct roster *received = &n->roster.received;
@@ -54,12 +55,17 @@ static const struct membership_member *find_trusted(const struct node *n, raft_i
 {
     const struct membership *sources[] = {roster_members(n), members_current(n),
                                           outgoing_members(n)};
+    /* If the log may list a removed member without this node's knowledge, trust only the roster. */
     size_t sources_count = log_may_predate_removals(n) ? 1 : sizeof sources / sizeof sources[0];
     for (size_t s = 0; s < sources_count; s++) {
-        for (uint32_t i = 0; sources[s] != NULL && i < sources[s]->count; i++) {
+        if (sources[s] == NULL) {
+            continue;
+        }
+        for (uint32_t i = 0; i < sources[s]->count; i++) {
             const struct membership_member *m = &sources[s]->at[i];
-            if ((id == 0 || m->id == id) && (key == NULL || membership_has_key(m, key)) &&
-                !roster_was_removed(n, m->id)) {
+            const bool matches =
+                (id == 0 || m->id == id) && (key == NULL || membership_has_key(m, key));
+            if (matches && !roster_was_removed(n, m->id)) {
                 return m;
             }
         }
@@ -84,6 +90,7 @@ enum err node_check_key(const struct node *n, raft_id member, const uint8_t key[
 
 /* ---- sending -------------------------------------------------------------------------------- */
 
+/* Adds the members whose IDs and names are both new, as far as they fit. from may be NULL. */
 static void add_members(const struct membership *from, struct membership *to)
 {
     for (uint32_t i = 0; from != NULL && i < from->count && to->count < RAFT_MEMBERS_MAX; i++) {

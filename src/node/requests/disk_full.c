@@ -11,7 +11,7 @@
 
 enum {
     POLL_US = 1000000,
-    GRACE_US = 500000,
+    GRACE_US = 500000, /* Shorter shortages cause no transfer and do not count against a quorum. */
     BACKOFF_US_MIN = 10000000, /* The backoff resets after this long with free space. */
     BACKOFF_US_MAX = 300000000,
     REPORT_TTL_US = 3 * POLL_US, /* Report lifetime; tolerates lost reports. */
@@ -49,18 +49,22 @@ raft_index disk_full_last_index(struct node *n)
 
 /* ---- Peer status ----------------------------------------------------------------------------- */
 
+static bool is_full_beyond_grace(const struct peer_link *link, uint64_t now_us)
+{
+    return now_us < link->full_until_us && now_us - link->full_since_us >= GRACE_US;
+}
+
 /* Returns 0 if a quorum has space. Otherwise, returns the time at which the first report of a full
  * disk expires. */
 static uint64_t quorum_full_until_us(struct node *n)
 {
     uint64_t now_us = node_now(n), until_us = UINT64_MAX;
-    uint32_t voters = 1, full = 0;
+    uint32_t voters = 1, full = 0; /* This node is a voter, and counts as having space. */
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         const struct raft_peer_status p = raft_peer_status(n->raft, i);
         const struct peer_link *link = peers_find(n, p.id);
         voters += p.voter;
-        if (p.voter && link != NULL && now_us < link->full_until_us &&
-            now_us - link->full_since_us >= GRACE_US) {
+        if (p.voter && link != NULL && is_full_beyond_grace(link, now_us)) {
             full++;
             until_us = min_u64(until_us, link->full_until_us);
         }
@@ -117,7 +121,7 @@ static raft_id pick_successor(struct node *n, uint64_t now_us)
 {
     raft_id best = 0;
     raft_index best_match = 0;
-    uint32_t voters = 1, with_space = 0;
+    uint32_t voters = 1, with_space = 0; /* This node is a voter without space. */
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         const struct raft_peer_status p = raft_peer_status(n->raft, i);
         const struct peer_link *link = peers_find(n, p.id);
@@ -126,9 +130,9 @@ static raft_id pick_successor(struct node *n, uint64_t now_us)
             continue;
         }
         with_space++;
-        bool better = best == n->disk_full.last_target ||
-                      (p.id != n->disk_full.last_target && p.match > best_match);
-        if (best == 0 || better) {
+        const raft_id avoided = n->disk_full.last_target;
+        const bool has_candidate = best != 0 && best != avoided;
+        if (!has_candidate || (p.id != avoided && p.match > best_match)) {
             best = p.id;
             best_match = p.match;
         }

@@ -11,7 +11,7 @@ void disk_stall_record_write(struct node *n, uint64_t now_us)
     struct disk_stall *d = &n->disk_stall;
     /* Exclude the time that the write spent waiting for the previous write. */
     uint64_t started_us = max_u64(raft_write_pending_since(n->raft), d->completed_us);
-    if (started_us <= now_us) {
+    if (started_us <= now_us) { /* It is UINT64_MAX if no write is pending. */
         d->took_us[d->writes++ % DISK_STALL_SAMPLES] = now_us - started_us;
         d->completed_us = now_us;
     }
@@ -34,6 +34,7 @@ uint64_t disk_stall_deadline(const struct node *n)
     if (since_us == UINT64_MAX || limit_us == 0 || n->failed || !transfer_can_evacuate(n)) {
         return UINT64_MAX;
     }
+    /* Commands are already being held back, so do not wait for the whole disk timeout. */
     if (n->proposals.blocked) {
         limit_us = min_u64(limit_us, raft_stall_timeout_us(&n->options.raft));
     }
@@ -45,12 +46,14 @@ uint64_t disk_stall_deadline(const struct node *n)
 static bool can_followers_take_over(struct node *n)
 {
     raft_status(n->raft, &n->status);
-    uint32_t voters = 1, ahead = 0;
+    uint32_t voters = 1, ahead = 0; /* This node is a voter. */
     for (uint32_t i = 0; i < n->status.peers_count; i++) {
         const struct raft_peer_status *peer = &n->status.peers[i];
         const struct peer_link *link = peers_find(n, peer->id);
         voters += peer->voter;
-        ahead += peer->voter && link != NULL && link->up && peer->match > n->status.durable_index;
+        if (peer->voter && link != NULL && link->up && peer->match > n->status.durable_index) {
+            ahead++;
+        }
     }
     return ahead > voters / 2;
 }

@@ -12,7 +12,7 @@ static void create_session(struct node *n)
     int64_t cluster_time_ms = node_cluster_time_ms(n);
     struct proposals *p = &n->proposals;
     entropy_fill(n->ports.entropy, p->session, sizeof p->session);
-    p->session[0] |= 1;                                       /* never all zero */
+    p->session[0] |= 1;                                       /* An all-zero ID means no session. */
     p->opened_ms = cluster_time_ms > 0 ? cluster_time_ms : 1; /* 0 means no session. */
     p->used_us = node_now(n);
     p->next_seq = 1;
@@ -27,8 +27,10 @@ void local_session_ensure(struct node *n)
     uint64_t now_us = node_now(n);
     /* Upper bound on the cluster time that has passed. */
     uint64_t idle_ms = (now_us - p->used_us) / 1000;
-    bool stale = idle_ms > (uint64_t)n->sessions.ttl_ms / 4;
-    if (p->opened_ms == 0 || (stale && p->ring_low == p->next_seq)) {
+    /* Replace an idle session long before it can expire, but not while commands depend on it. */
+    bool may_expire_soon = idle_ms > (uint64_t)n->sessions.ttl_ms / 4;
+    bool has_pending = p->ring_low != p->next_seq;
+    if (p->opened_ms == 0 || (may_expire_soon && !has_pending)) {
         create_session(n);
     }
     p->used_us = now_us;
@@ -49,7 +51,7 @@ void local_session_replace(struct node *n)
     struct pending *x;
     TAILQ_FOREACH (x, &p->queued, link) {
         x->sent = false;
-        if (!x->keyed) {
+        if (!x->keyed) { /* A command with an idempotency key does not belong to the session. */
             x->sends = 0;
             pending_assign_seq(p, x);
         }

@@ -1,4 +1,7 @@
-/* Table of pending commands, indexed by session sequence number or idempotency key. */
+/* Table of pending commands, indexed by session sequence number or idempotency key.
+ *
+ * Calls with the same key form a chain. Only the first is in the table and on the queued or sent
+ * list, and its outcome normally completes all of them. See also invariants.c. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -12,6 +15,11 @@ struct keyed_pending {
     struct pending *first;
     UT_hash_handle hh;
 };
+
+static bool is_fenced(const struct pending *x)
+{
+    return x->arrival != 0;
+}
 
 static struct pending **ring_slot(const struct proposals *p, uint64_t seq)
 {
@@ -49,7 +57,7 @@ static struct keyed_pending *find_key(const struct proposals *p, const uint8_t *
 
 struct pending *pending_find(const struct proposals *p, const uint8_t *session, uint64_t seq)
 {
-    if (seq == 0) {
+    if (seq == 0) { /* session is an idempotency key. */
         const struct keyed_pending *k = find_key(p, session);
         return k != NULL ? k->first : NULL;
     }
@@ -84,12 +92,13 @@ static void table_remove(struct proposals *p, struct pending *x)
     }
 }
 
-/* Replies to a call and frees it. */
+/* Releases everything that is charged to a call, replies to it and frees it. The call must no
+ * longer be in the table or on the queued or sent list. */
 static void complete_call(struct node *n, struct pending *x, const struct node_reply *reply)
 {
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
-    if (x->arrival != 0) {
+    if (is_fenced(x)) {
         TAILQ_REMOVE(&p->fenced, x, fenced_link);
     }
     if (x->leader_term != 0) {
@@ -137,7 +146,8 @@ static void chain_remove(struct pending *x)
     }
 }
 
-/* Passes the command to the next call with the same key, because copies may already be in flight. */
+/* Passes the command of x to the next call with the same key, because copies may already be in
+ * flight. x takes the other command in exchange, so that freeing x releases it. */
 static void hand_over_command(struct pending *x)
 {
     struct pending *successor = x->next_same_key;
@@ -151,7 +161,8 @@ static void hand_over_command(struct pending *x)
     x->counted_bytes = counted_bytes;
 }
 
-/* Makes the next call with the same key the first. */
+/* Makes the next call with the same key the first. It takes over the place of x in its list, and
+ * the record of what has been sent. */
 static void promote_duplicate(struct proposals *p, struct pending *x)
 {
     struct pending *successor = x->next_same_key;
@@ -183,12 +194,13 @@ static void retry_duplicate(struct node *n, struct pending *x)
 
 void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply)
 {
+    /* FENCED concerns only the fence of x, so the other calls get their own attempt. */
     if (reply->err == ERR_FENCED && x->next_same_key != NULL) {
         retry_duplicate(n, x);
         complete_call(n, x, reply);
         return;
     }
-    if (!x->slot.is_waiting) {
+    if (!x->slot.is_waiting) { /* A waiting call is listed only in its send window. */
         list_remove(&n->proposals, x);
         table_remove(&n->proposals, x);
     }
@@ -210,7 +222,7 @@ void pending_expire(struct node *n, struct pending *x, enum err err)
     }
     if (x != first) {
         chain_remove(x);
-    } else if (x->arrival != 0) { /* The fence of x must not decide the outcome of another call. */
+    } else if (is_fenced(x)) { /* The fence of x must not decide the outcome of another call. */
         retry_duplicate(n, x);
     } else {
         hand_over_command(x);

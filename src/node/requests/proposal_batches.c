@@ -78,12 +78,21 @@ static void batch_add_forwarder(struct batch *b, raft_id from)
     }
 }
 
+/* Empties the batch, but keeps its memory. */
+static void batch_reset(struct node *n)
+{
+    struct batch *b = &n->proposals.batch;
+    *b = (struct batch){.sizes_bytes = b->sizes_bytes, .capacity = b->capacity};
+    buffer_clear(&n->bodies);
+}
+
+/* Encodes the next batch into n->bodies. The installation of kv and the opening of the session come
+ * first, because commands depend on them. The commands stay queued until batch_accepted(). */
 static void batch_build(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct batch *b = &p->batch;
-    *b = (struct batch){.sizes_bytes = b->sizes_bytes, .capacity = b->capacity};
-    buffer_clear(&n->bodies);
+    batch_reset(n);
     struct entry times = {0};
     node_stamp_entry(n, node_now(n), &times);
 
@@ -151,9 +160,8 @@ enum err batch_propose_entry(struct node *n, const struct entry *e,
         return ERR_NO_SPACE;
     }
     struct batch *b = &n->proposals.batch;
-    *b = (struct batch){
-        .sizes_bytes = b->sizes_bytes, .capacity = b->capacity, .is_config = config != NULL};
-    buffer_clear(&n->bodies);
+    batch_reset(n);
+    b->is_config = config != NULL;
     struct entry stamped = *e;
     node_stamp_entry(n, node_now(n), &stamped);
     entry_encode(&stamped, &n->bodies);
@@ -190,6 +198,7 @@ enum err batch_propose_time(struct node *n, struct raft_pos *at)
     return batch_propose_entry(n, &e, NULL, at);
 }
 
+/* Moves the oldest `count` queued commands to the sent list. */
 static void mark_sent(struct node *n, uint32_t count)
 {
     struct proposals *p = &n->proposals;
@@ -216,10 +225,11 @@ void batch_drop_forwarded(struct proposals *p, uint32_t count)
     }
 }
 
+/* Takes the contents of the batch off the queues, now that the core has appended it. */
 static void batch_accepted(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    if (p->batch.has_machine) {
+    if (p->batch.has_machine) { /* It is the first entry of the batch, which ends the log. */
         p->install_kv = false;
         p->install_index = raft_last_index(n->raft) + 1 - p->batch.count;
     }
@@ -239,7 +249,7 @@ static void reject_forwarded(struct node *n, enum err err)
         struct entry e;
         if (peers_find(n, f->from) == NULL || entry_decode(slice_bytes(f->body), &e) != ERR_OK ||
             e.kind == ENTRY_SESSION) {
-            continue;
+            continue; /* There is no sender or no call to notify. */
         }
         struct buffer params = {0};
         write_array(&params, 3);
@@ -270,7 +280,8 @@ static void reject_no_space(struct node *n, const char *message)
 static void propose_batches(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    /* Commands must not overtake an installation of kv. */
+    /* Commands must not overtake an installation of kv, so they wait until it is known whether one
+     * is needed. */
     while (!p->blocked && !p->kv_is_undecided && node_is_leader(n)) {
         batch_build(n);
         if (p->batch.count == 0) {
@@ -367,6 +378,7 @@ void batch_round(struct node *n)
         }
         return;
     }
+    /* Even with a full disk, a follower resends the commands that reject_no_space() has kept. */
     const struct peer_link *link = peers_find(n, n->leader);
     if (link != NULL && link->up) {
         while (!TAILQ_EMPTY(&n->proposals.queued)) {
