@@ -17,15 +17,15 @@
 enum {
     PENDING_BYTES_MAX = 64 << 20,
     PENDING_INSTRUCTIONS_MAX = 20000000, /* Typically 0.4 s of work, and at most 2 s. */
-    LONG_INSTRUCTIONS = 150000,
+    LONG_INSTRUCTIONS = 150000,          /* A command that needs more counts as long-running. */
     RENEWAL_BYTES_MAX = 512,
     COMBINED_RENEWAL_BYTES_MAX = 8192, /* Scripts renew up to 256 leases with one command. */
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
-    BATCH_DELAY_US = 1000000,
-    NEW_LOG_ENTRIES_MAX = 2, /* The initial membership and the first leader's no-op. */
-    ABANDONED_US = 5000000,  /* See expire_command(). */
+    BATCH_DELAY_US = 1000000, /* Time that a batchable command may wait for others. */
+    NEW_LOG_ENTRIES_MAX = 2,  /* The initial membership and the first leader's no-op. */
+    ABANDONED_US = 5000000,   /* See expire_command(). */
 };
 
 /* Returns the initial retransmission timeout, which covers a round trip, two disk writes and an
@@ -49,7 +49,8 @@ void proposals_init(struct node *n)
     n->proposals.resend_timeout_us = base_resend_timeout_us(n);
 }
 
-static struct pending *find_oldest(const struct proposals *p)
+/* Returns a sent command, or else a queued one, or else one that waits for its window, or NULL. */
+static struct pending *find_any_pending(const struct proposals *p)
 {
     if (!TAILQ_EMPTY(&p->sent)) {
         return TAILQ_FIRST(&p->sent);
@@ -62,7 +63,7 @@ void proposals_fail_all(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
-    while ((x = find_oldest(p)) != NULL) {
+    while ((x = find_any_pending(p)) != NULL) {
         pending_reply_error(n, x, x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN);
     }
 }
@@ -71,7 +72,7 @@ void proposals_on_stuck(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
-    while ((x = find_oldest(p)) != NULL) {
+    while ((x = find_any_pending(p)) != NULL) {
         pending_reply(n, x,
                       &(struct node_reply){.err = x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_STUCK,
                                            .message = n->stuck.text});
@@ -126,8 +127,9 @@ static share_id get_share_id(const struct proposal *q)
     return q->user != NULL || is_renewal(q) ? share_id_of(q->user) : q->app;
 }
 
-/* Renewals have a separate capacity, so other commands cannot exhaust it. Clients cannot
- * exhaust it for the locks and singletons of scripts either. */
+/* Renewals have a separate capacity, so other commands cannot exhaust it. Scripts may fill it to
+ * twice the limit for clients, so that clients cannot cause the loss of their locks and
+ * singletons. */
 static bool has_capacity(const struct node *n, const struct proposal *q)
 {
     const struct proposals *p = &n->proposals;
@@ -138,8 +140,8 @@ static bool has_capacity(const struct node *n, const struct proposal *q)
            p->bytes + q->machine.size + get_payload_size(q) <= PENDING_BYTES_MAX;
 }
 
-/* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
- * the number of commands and their total size. */
+/* Charges the command to its user. Returns false if the user is at a limit. Each command has a
+ * minimum weight, so a single pool limits both the number of commands and their total size. */
 static bool charge(struct node *n, const struct proposal *q, share_id user, struct pending *x)
 {
     struct proposals *p = &n->proposals;
@@ -197,6 +199,8 @@ static void copy_content(struct pending *x, const struct proposal *q)
     x->counted_bytes = x->is_renewal ? 0 : x->content.size;
 }
 
+/* Queues a command that has passed its window. If a call with the same idempotency key is pending,
+ * attaches the command to that call instead. */
 static void queue_command(struct node *n, struct pending *x)
 {
     struct proposals *p = &n->proposals;
@@ -221,7 +225,8 @@ static enum err check_admission(struct node *n, const struct proposal *q, const 
     if (n->failed || shutdown_rejects_requests(n)) {
         return ERR_SHUTDOWN;
     }
-    /* Sources have their own limit, so that no setting keeps out a built-in state machine. */
+    /* The source of a state machine has its own limit, so that a low proposal_bytes_max cannot
+     * prevent the installation of a built-in one. */
     if (q->kind != ENTRY_MACHINE && get_payload_size(q) > n->options.proposal_bytes_max) {
         return ERR_TOO_LARGE;
     }
@@ -272,10 +277,12 @@ void proposals_add(struct node *n, const struct proposal *q)
         return;
     }
     const share_id user = get_share_id(q);
-    /* The bundled scripts share the estimates of administrators, and cannot do without kv. */
-    const uint64_t instructions = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv")
-                                      ? send_windows_estimate(&p->windows, q->request)
-                                      : 0;
+    /* The window of exempt callers is never full, so the cost limit restrains them instead. It does
+     * not apply to kv, because the bundled scripts depend on kv, and an administrator's expensive
+     * commands would get theirs rejected too. */
+    const bool has_cost_limit = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv");
+    const uint64_t instructions =
+        has_cost_limit ? send_windows_estimate(&p->windows, q->request) : 0;
     if (exceeds_cost_limit(n, instructions)) {
         reject_proposal(
             n, q, ERR_BUSY,
@@ -294,9 +301,9 @@ void proposals_add(struct node *n, const struct proposal *q)
     copy_content(x, q);
     const uint64_t now_us = node_now(n);
     track_call(n, q, x, now_us);
-    /* A retry joins the original command, so it adds nothing to the log. */
-    if ((x->keyed && pending_find(p, x->session, 0) != NULL) ||
-        send_window_enter(&p->windows, user, q->request, x, now_us)) {
+    /* A retry joins the original command. It adds nothing to the log, so it bypasses the window. */
+    const bool is_retry = x->keyed && pending_find(p, x->session, 0) != NULL;
+    if (is_retry || send_window_enter(&p->windows, user, q->request, x, now_us)) {
         queue_command(n, x);
     }
 }
@@ -310,13 +317,19 @@ void proposals_admit_waiting(struct node *n)
     }
 }
 
+static bool can_be_forwarded(enum entry_kind kind)
+{
+    return kind == ENTRY_COMMAND || kind == ENTRY_SESSION || kind == ENTRY_MACHINE;
+}
+
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
 {
     struct proposals *p = &n->proposals;
     struct entry e;
-    if (!node_is_leader(n) || p->forwarded_count >= FORWARDED_MAX ||
-        p->forwarded_bytes + body.size > FORWARDED_BYTES_MAX || entry_decode(body, &e) != ERR_OK ||
-        (e.kind != ENTRY_COMMAND && e.kind != ENTRY_SESSION && e.kind != ENTRY_MACHINE)) {
+    const bool is_full =
+        p->forwarded_count >= FORWARDED_MAX || p->forwarded_bytes + body.size > FORWARDED_BYTES_MAX;
+    if (!node_is_leader(n) || is_full || entry_decode(body, &e) != ERR_OK ||
+        !can_be_forwarded(e.kind)) {
         return; /* The sender will retransmit. */
     }
     renewal_notices_on_forwarded(n, from, &e);
@@ -379,13 +392,14 @@ static void requeue_sent(struct node *n)
     TAILQ_FOREACH (x, &p->sent, link) {
         x->sent = false;
     }
+    /* A list can only be appended to another, so prepending takes two steps. */
     TAILQ_CONCAT(&p->sent, &p->queued, link);
     TAILQ_CONCAT(&p->queued, &p->sent, link);
     p->opening_sent = false;
     node_request_round(n);
 }
 
-static void reply_outcome_unknown(struct node *n, struct pending *x)
+static void reply_record_expired(struct node *n, struct pending *x)
 {
     pending_reply(
         n, x,
@@ -399,8 +413,8 @@ static void reply_outcome_unknown(struct node *n, struct pending *x)
 static void reply_applied(struct node *n, struct pending *x, enum session_verdict verdict,
                           const struct outcome *outcome)
 {
-    bool unknown = outcome->result_dropped || (verdict == SESSION_DUPLICATE && !x->keyed);
-    if (unknown) {
+    /* Results are stored only for idempotency keys, so any other duplicate has none. */
+    if (outcome->result_dropped || (verdict == SESSION_DUPLICATE && !x->keyed)) {
         pending_reply(n, x,
                       &(struct node_reply){.err = ERR_OUTCOME_UNKNOWN,
                                            .message =
@@ -433,6 +447,22 @@ static bool is_copy_of(const struct entry *e, const struct pending *x)
            (logged.fence_key.size == 0 || bytes_equal(logged.fence_key, own.fence_key));
 }
 
+/* Handles a command that was rejected because its session or idempotency key has no record. */
+static void on_record_missing(struct node *n, struct pending *x)
+{
+    if (x->keyed) {
+        reply_record_expired(n, x);
+    } else if (n->proposals.open) {
+        /* Had an earlier copy been applied, the command would have completed then, or in
+         * proposals_on_snapshot_installed(). It is therefore safe to send it in a new session. */
+        local_session_replace(n);
+    } else {
+        /* The command overtook the entry that opens its session. That entry and a copy of the
+         * command may still be applied, so switching sessions could execute the command twice. */
+        requeue_sent(n);
+    }
+}
+
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome)
 {
@@ -449,23 +479,14 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
         return;
     }
     p->resend_timeout_us = base_resend_timeout_us(n);
-    if (verdict == SESSION_EXPIRED && x->keyed) {
-        reply_outcome_unknown(n, x);
-        return;
-    }
-    if (verdict == SESSION_EXPIRED) { /* Not applied; see proposals_on_snapshot_installed(). */
-        if (p->open) {
-            local_session_replace(n);
-        } else {
-            /* The command overtook the entry that opens its session. That entry and a copy of the
-             * command may still be applied, so switching sessions could execute the command
-             * twice. */
-            requeue_sent(n);
-        }
+    if (verdict == SESSION_EXPIRED) {
+        on_record_missing(n, x);
         return;
     }
     if (outcome->err == ERR_FENCED && x->keyed && !is_copy_of(e, x)) {
-        return; /* A former holder has failed, but this command can still succeed. */
+        /* The entry is another call with the same key, whose fence was outdated. The fence of this
+         * call may still be valid. */
+        return;
     }
     if (verdict == SESSION_FRESH && outcome->err != ERR_FENCED) {
         send_window_record_cost(&p->windows, x, machines_last_cost(n->machines), node_now(n));
@@ -473,10 +494,11 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
     reply_applied(n, x, verdict, outcome);
 }
 
-/* ---- Retransmission and timeouts ------------------------------------------------------------- */
+/* ---- Installation of kv ---------------------------------------------------------------------- */
 
-/* Decides whether the built-in kv state machine must be installed or upgraded. Hashes are compared
- * first, because loading the source takes milliseconds and would delay failover. */
+/* Decides whether this leader must install or upgrade the built-in kv state machine, and records
+ * the result in install_kv, kv_is_new and kv_is_undecided. Hashes are compared first, because
+ * loading the source takes milliseconds and would delay failover. */
 static void decide_kv_installation(struct node *n)
 {
     struct proposals *p = &n->proposals;
@@ -508,7 +530,9 @@ static void decide_kv_installation(struct node *n)
             return;
         }
     }
-    /* After a restart, the leader may not have replayed the installation yet. */
+    /* The state has no kv. After a restart, however, the log may contain an installation that has
+     * not been replayed yet. That is ruled out if the log is new, or once this leader has applied
+     * its own no-op. */
     p->kv_is_undecided = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
                          n->hook_events.ready_term != raft_current_term(n->raft);
     p->kv_is_new = !p->kv_is_undecided;
@@ -523,8 +547,9 @@ static bool is_kv_entry_pending(const struct node *n)
 void proposals_review_kv(struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    if ((p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current) &&
-        node_is_leader(n) && !is_kv_entry_pending(n)) {
+    const bool needs_decision =
+        p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current;
+    if (needs_decision && node_is_leader(n) && !is_kv_entry_pending(n)) {
         decide_kv_installation(n);
         if (!p->kv_is_undecided) {
             node_request_round(n);
@@ -537,6 +562,8 @@ bool proposals_is_installing_kv(const struct node *n)
     const struct proposals *p = &n->proposals;
     return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
 }
+
+/* ---- Retransmission and timeouts ------------------------------------------------------------- */
 
 /* Fails the calls that were meant only for an earlier leadership. If they were sent again, they
  * could overwrite what a later leader has written. */
@@ -585,7 +612,7 @@ static void resolve_pending(struct node *n, struct pending *x, bool is_session_l
     if (verdict == SESSION_DUPLICATE) {
         reply_applied(n, x, verdict, &outcome);
     } else if (verdict == SESSION_EXPIRED && (x->keyed || is_session_lost)) {
-        reply_outcome_unknown(n, x);
+        reply_record_expired(n, x);
     }
 }
 
@@ -666,7 +693,9 @@ static void expire_command(struct node *n, struct pending *x, uint64_t now_us)
         pending_reply_error(n, x, timeout_error(n, x));
         return;
     }
+    /* Only the first call with an idempotency key counts the sends. */
     const enum err err = timeout_error(n, pending_find(p, x->session, x->seq));
+    /* If reply is NULL, nobody waits for the command, or it has already been retained once. */
     if (send_window_must_retain(&p->windows, x) && x->sends > 0 && x->reply != NULL) {
         /* The entry still has to be applied, so the command stays in its window without a caller.
          * Otherwise, a short timeout would let a user send any amount of work. */
@@ -700,6 +729,8 @@ void proposals_tick(struct node *n, uint64_t now_us)
 uint64_t proposals_deadline(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    uint64_t at = wheel_slot_deadline(&p->deadlines); /* Each tick also retries proposals. */
+    /* Retransmission has no timer of its own. It relies on a tick for each slot of the wheel while
+     * any command is pending. */
+    uint64_t at = wheel_slot_deadline(&p->deadlines);
     return p->delay_until_us != 0 ? min_u64(at, p->delay_until_us) : at;
 }

@@ -1,6 +1,9 @@
 /* Tracks proposed commands until they complete. Implemented in proposals.c, pending.c (lookup
  * table), local_session.c (deduplication) and proposal_batches.c (batching and forwarding).
- * invariants.c describes the legal states. Private to src/node. */
+ * invariants.c describes the legal states. Private to src/node.
+ *
+ * Each submission is a call, and has a struct pending. Calls with the same idempotency key share one
+ * command, which the first of them sends. */
 #ifndef MK_NODE_REQUESTS_PROPOSALS_H
 #define MK_NODE_REQUESTS_PROPOSALS_H
 
@@ -24,9 +27,9 @@ struct pending {
     TAILQ_ENTRY(pending) unforwarded_link;
     raft_term leader_term; /* The only term in which it may be sent; 0 if it may be forwarded. */
     enum entry_kind kind;
-    bool keyed; /* session holds an idempotency key and seq is 0. */
-    bool sent;  /* On the sent list. */
-    bool batchable;
+    bool keyed;       /* session holds an idempotency key and seq is 0. */
+    bool sent;        /* On the sent list. */
+    bool batchable;   /* See struct proposal. */
     bool is_renewal;  /* A lease renewal, which a backlog of other commands must not affect. */
     bool is_internal; /* Proposed by a script or a peer, and not on behalf of a client. */
     uint8_t session[ENTRY_SESSION_BYTES];
@@ -81,7 +84,7 @@ struct proposals {
     struct pending **ring;
     size_t ring_capacity;
     uint64_t ring_low;
-    struct keyed_pending *keyed;
+    struct keyed_pending *keyed; /* Hash table of the commands with an idempotency key. */
     struct send_windows windows;
     struct pending_list queued; /* Waiting to be sent. */
     uint64_t delay_until_us;    /* End of the delay for batchable commands, or 0. */
@@ -111,7 +114,7 @@ struct proposals {
 
 enum { PAYLOAD_PARTS = 3 };
 
-/* proposals.c */
+/* A request to propose a command. Its byte fields are borrowed for the call of proposals_add(). */
 struct proposal {
     enum entry_kind kind;
     struct bytes machine;
@@ -124,12 +127,14 @@ struct proposal {
     struct budget_account *account;        /* See struct node_caller. */
     const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
-    bool forward; /* If false, the call fails as soon as this node is not the leader. */
-    bool is_fenced;
+    bool forward;   /* If false, the call fails as soon as this node is not the leader. */
+    bool is_fenced; /* The command has a fence, so barriers wait for it (tenures.h). */
     bool batchable; /* May be delayed to share a disk write. */
     node_reply_fn reply;
     void *ctx;
 };
+
+/* proposals.c */
 void proposals_init(struct node *n);
 void proposals_close(struct node *n);
 /* Fails all pending commands at shutdown. */
@@ -150,6 +155,7 @@ void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, en
 /* Completes the pending command, if any, that matches an applied entry. */
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome);
+/* Queues the sent commands again for the new leader, and fails those that may not be forwarded. */
 void proposals_leader_changed(struct node *n);
 /* On the leader, decides again whether to install kv if the applied entries may have changed that. */
 void proposals_review_kv(struct node *n);
@@ -158,8 +164,11 @@ void proposals_review_kv(struct node *n);
 bool proposals_is_installing_kv(const struct node *n);
 /* Resolves pending commands that may be covered by a newly installed snapshot. */
 void proposals_on_snapshot_installed(struct node *n);
+/* Queues the sent commands again if the peer is the leader, because they may have been lost. */
 void proposals_link_up(struct node *n, raft_id peer);
+/* Fails the calls that have timed out, and queues overdue forwarded commands again. */
 void proposals_tick(struct node *n, uint64_t now_us);
+/* Returns the time at which proposals_tick() is due, or UINT64_MAX. */
 uint64_t proposals_deadline(const struct node *n);
 
 /* pending.c */
@@ -169,7 +178,8 @@ void pending_assign_seq(struct proposals *p, struct pending *x);
 bool pending_register_key(struct proposals *p, struct pending *x);
 /* Returns the pending command, or NULL. */
 struct pending *pending_find(const struct proposals *p, const uint8_t *session, uint64_t seq);
-/* Completes and frees x and all calls that share its key. */
+/* Completes and frees x and all calls that share its key. ERR_FENCED completes only x, because the
+ * next call may have a newer fence. */
 void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply);
 void pending_reply_error(struct node *n, struct pending *x, enum err err);
 /* Fails only x, leaving other calls with the same key pending. x must not be waiting for its window. */

@@ -17,6 +17,7 @@ struct problems;
 enum {
     QUOTA_DEFAULT_BYTES = 64 << 20,
     QUOTA_MIN_BYTES = 64 << 10,
+    /* Space beyond the limit for the commands that call meta.quota("reserve"). */
     QUOTA_RESERVE_BYTES = 8 << 20,
 };
 #define QUOTA_MAX_BYTES (UINT64_C(1) << 40)
@@ -28,8 +29,10 @@ struct quota {
 /* Reads the quota from the state. Call it whenever the state has been created or replaced. */
 void quota_load(struct node *n);
 /* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only supported command is ["set", {bytes}].
- * Errors: INVALID. */
+ * Appends {limit_bytes, used_bytes} to n->apply.result. Errors: INVALID. */
 enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg);
+/* Reports a state that is close to its quota, and a quota that is too large for this node's memory.
+ * Forgets the latest refused write unless it is being reported. */
 void quota_check_health(struct node *n, struct problems *out);
 /* Appends the map {limit_bytes, reserve_limit_bytes, used_bytes}. */
 void quota_write_status(const struct node *n, struct buffer *out);

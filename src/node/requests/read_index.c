@@ -56,6 +56,7 @@ static void request_from_core(struct node *n, enum read_level level)
     }
 }
 
+/* Passes the result of a ReadIndex request to all batches that share it. */
 static void on_read_index(struct node *n, uint64_t token, raft_index index)
 {
     struct reads *r = &n->reads;
@@ -112,6 +113,8 @@ static void on_leader_reply(void *ctx, const struct node_reply *reply)
     }
 }
 
+/* Requests a read index for the level of the oldest fresh batch. Only one request is outstanding at
+ * a time, so the reads that arrive meanwhile share the next one. */
 static void request_from_leader(struct node *n)
 {
     struct reads *r = &n->reads;

@@ -85,6 +85,8 @@ void read_batch_remove(struct pending_read *x)
 void read_queue_append(struct read_queue *queue, struct pending_read *x)
 {
     struct read_batch *b = TAILQ_LAST(queue, read_queue);
+    /* A read that moves to the end of its own queue must leave its batch, which may then be
+     * freed. */
     if (b == NULL || b == x->batch || b->index != x->batch->index) {
         b = read_batch_new(queue, x->batch->level, x->batch->index_only);
         b->index = x->batch->index;

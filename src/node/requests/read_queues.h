@@ -31,6 +31,7 @@ void read_batch_move_in_order(struct read_batch *b, struct read_queue *to);
 struct read_batch *read_batch_at_index(struct read_queue *queue, raft_index index);
 /* Adds a read to a batch, and removes it from its current batch if it has one. */
 void read_batch_add(struct read_batch *b, struct pending_read *x);
+/* Removes a read from its batch, and frees the batch if it is then empty. */
 void read_batch_remove(struct pending_read *x);
 
 /* Moves a read to the end of another queue. The read keeps its index, because a barrier returns the
@@ -38,7 +39,7 @@ void read_batch_remove(struct pending_read *x);
 void read_queue_append(struct read_queue *queue, struct pending_read *x);
 /* Returns the first read of a queue, or NULL. */
 struct pending_read *read_queue_first(const struct read_queue *queue);
-/* Returns true if the read has waited for its index to be applied, and that wait is over. */
+/* Returns true if the read needs its index to be applied, and has already passed that wait. */
 bool read_is_released(const struct reads *r, const struct pending_read *x);
 
 /* Each user has separate lanes, so that a pause of one does not delay the reads in another. */
@@ -61,8 +62,10 @@ struct read_lane {
 /* Moves a read to the end of one of a user's lanes. */
 void read_lanes_add(struct reads *r, share_id user, enum read_lane_kind kind,
                     struct pending_read *x);
-/* Returns the lane whose turn it is, or NULL if every lane is empty or paused. */
+/* Returns the lane whose turn it is, and moves it to the end of the order. Frees the empty lanes
+ * that it passes. Returns NULL if every lane is empty or paused. */
 struct read_lane *read_lanes_next(struct reads *r);
+/* Stops serving a lane until the given time, and resets its wasted_us. */
 void read_lanes_pause(struct reads *r, struct read_lane *lane, uint64_t until_us);
 /* Resumes the lanes whose pause is over. Returns true if any lane was resumed. */
 bool read_lanes_resume(struct reads *r, uint64_t now_us);

@@ -15,9 +15,9 @@
 #include "wire/writer.h"
 
 enum {
-    RETRY_US = 20000,  /* Retry interval for rejected requests. */
+    RETRY_US = 20000,  /* Retry interval for failed ReadIndex requests. */
     HELD_US = 1000000, /* Extension of the deadline of a read that backpressure has delayed. */
-    SLICE_US = 1000,
+    SLICE_US = 1000,   /* Time after which a loop over reads yields to other work. */
     PAUSE_US_MAX = 100000,
     /* A lane that has spent WASTED_US_MAX on reads that blocked again pauses for a multiple of that
      * time. */
@@ -25,7 +25,8 @@ enum {
     WASTED_PAUSE_FACTOR = 50,
     BUDGET_POLL_US = 5000,      /* Other threads release memory too, so there is no notification. */
     QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
-    /* Shared by all users. Limits the cost of sorting the indexed queue. */
+    /* Limit, shared by all users, on the reads that wait for an index beyond the next log entry.
+     * Each can add a batch to the indexed queue, which must be kept sorted. */
     FUTURE_READS_MAX = 1024,
 };
 
@@ -56,6 +57,7 @@ void reads_init(struct node *n)
 
 /* ---- Admission and completion ---------------------------------------------------------------- */
 
+/* Replies to the caller and frees the read. */
 static void complete_read(struct node *n, struct pending_read *x, const struct node_reply *reply)
 {
     read_batch_remove(x);
@@ -89,6 +91,11 @@ static bool is_disconnected(const struct pending_read *x)
     return x->caller.is_disconnected != NULL && x->caller.is_disconnected(x->caller.ctx);
 }
 
+static bool is_closing(const struct pending_read *x)
+{
+    return x->caller.is_closing != NULL && x->caller.is_closing(x->caller.ctx);
+}
+
 void reads_cancel(struct node *n, uint64_t request_id)
 {
     struct pending_read *x;
@@ -120,6 +127,7 @@ static struct read_queue *queue_for(struct node *n, const struct read_request *q
     return n->catch_up.done ? &n->reads.ready : &n->reads.starting;
 }
 
+/* Returns the batch in which a new read begins, and creates it if necessary. */
 static struct read_batch *batch_for(struct node *n, const struct read_request *q)
 {
     if (q->level == READ_LOCAL && q->index != 0) {
@@ -207,6 +215,25 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     return true;
 }
 
+static void init_read(struct node *n, const struct read_request *q, struct pending_read *x)
+{
+    x->users_version = node_users_generation(n);
+    x->kind = q->kind;
+    x->long_poll = q->long_poll;
+    x->watched_only = q->watched_only;
+    x->recorded_bytes = n->history.recorded_bytes;
+    x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
+    x->caller = q->caller;
+    if (q->awaits_change) {
+        x->read_set = NEW(struct state_read_set);
+        x->read_set->reader = x;
+    }
+    x->version = q->version;
+    x->range = q->range;
+    x->min_index = q->index;
+    x->poll.reader = x;
+}
+
 void reads_add(struct node *n, const struct read_request *q)
 {
     struct reads *r = &n->reads;
@@ -229,27 +256,14 @@ void reads_add(struct node *n, const struct read_request *q)
         return;
     }
     TAILQ_INSERT_TAIL(&r->all, x, review_link);
-    x->users_version = node_users_generation(n);
-    x->kind = q->kind;
-    x->long_poll = q->long_poll;
-    x->watched_only = q->watched_only;
-    x->recorded_bytes = n->history.recorded_bytes;
-    x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
-    x->caller = q->caller;
+    init_read(n, q, x);
     if (x->caller.request_id != 0) {
         HASH_ADD(hh, r->by_request_id, caller.request_id, sizeof(uint64_t), x);
     }
-    if (q->awaits_change) {
-        x->read_set = NEW(struct state_read_set);
-        x->read_set->reader = x;
-    }
-    x->version = q->version;
-    x->range = q->range;
-    x->min_index = q->index;
-    x->poll.reader = x;
     read_batch_add(batch_for(n, q), x);
-    bool starting = x->batch->queue == &r->starting; /* Leave time to try another node. */
-    wheel_set(&r->deadlines, &x->deadline, now_us + q->timeout_us / (starting ? 2 : 1));
+    /* A read that waits for this node to catch up fails early, leaving time to try another node. */
+    const uint64_t timeout_us = x->batch->queue == &r->starting ? q->timeout_us / 2 : q->timeout_us;
+    wheel_set(&r->deadlines, &x->deadline, now_us + timeout_us);
     r->query_bytes += x->query.size;
     r->count++;
     r->standing_count += x->watched_only;
@@ -295,10 +309,12 @@ static struct pending_read *take_woken_poll(struct node *n)
 /* For one time slice, moves woken reads to their lanes. Returns true if more may remain. */
 static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struct node *n))
 {
+    /* The slice begins with the first read, so that a round without any does not read the clock. */
     uint64_t end_us = 0;
     struct pending_read *x;
     while ((x = take(n)) != NULL) {
-        /* A read usually completes when it is woken, and must not wait behind reads that block again. */
+        /* Most reads complete when they are first woken. They must not wait behind the reads that
+         * keep blocking again, which therefore have a lane of their own. */
         read_lanes_add(&n->reads, x->owner, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW,
                        x);
         x->was_woken = true;
@@ -317,6 +333,7 @@ static bool can_apply_entries(struct node *n)
     return n->stuck.at == 0 && !disk_full_locally(n);
 }
 
+/* Makes a long poll that has found no changes wait for the next one. */
 static void block_poll(struct node *n, struct pending_read *x, struct bytes prefix)
 {
     x->was_held = false;
@@ -335,6 +352,7 @@ void reads_on_rollback(struct node *n)
     struct reads *r = &n->reads;
     struct pending_read *x;
     TAILQ_FOREACH (x, &r->all, review_link) {
+        /* Only a read that has passed an index that is now no longer applied must wait again. */
         if (!read_is_released(r, x) || x->batch->index <= n->apply.last_applied) {
             continue;
         }
@@ -350,9 +368,9 @@ void reads_on_rollback(struct node *n)
 
 /* ---- serving -------------------------------------------------------------------------------- */
 
-/* Decodes the query and rechecks the user's permissions. */
-static enum err read_query(struct node *n, const struct pending_read *x, struct machine_query *out,
-                           struct errmsg *errmsg)
+/* Decodes the query and rechecks the user's permissions. Returns ERR_DENIED if they are gone. */
+static enum err decode_authorized_query(struct node *n, const struct pending_read *x,
+                                        struct machine_query *out, struct errmsg *errmsg)
 {
     struct reader r = reader_of(slice_bytes(x->query));
     read_array_of(&r, 5);
@@ -369,6 +387,7 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
     };
     struct bytes credential = read_str_or_bin(&r, SIZE_MAX);
     *out = query;
+    /* The bounds of a READ_CHANGES follow the query, so its input does not end here. */
     enum err err = x->kind == READ_CHANGES ? r.err : reader_end(&r);
     if (err == ERR_OK && credential.size > 0) {
         const struct machine_request request = {
@@ -395,6 +414,8 @@ static size_t room_for_result(const struct pending_read *x)
     return x->caller.ignores_soft_limit ? budget_headroom(account) : budget_room(account);
 }
 
+/* Moves the read to a lane in which it waits until the caller's memory budget has room for
+ * `bytes`. */
 static void wait_for_room(struct node *n, struct pending_read *x, size_t bytes)
 {
     x->wanted_bytes = bytes;
@@ -421,13 +442,13 @@ static void complete_if_room(struct node *n, struct pending_read *x, size_t room
     }
 }
 
-static struct kv_history_query read_history_query(const struct pending_read *x, struct bytes args)
+static struct kv_history_query decode_history_query(const struct pending_read *x, struct bytes args)
 {
     struct reader prefix = reader_of(view_get(args, "prefix"));
     struct reader r = reader_of(slice_bytes(x->query));
     struct kv_history_query q = {.from = x->version,
                                  .keys.prefix = read_str_or_bin(&prefix, SIZE_MAX)};
-    read_raw(&r); /* The bounds follow the query. */
+    read_raw(&r); /* Skip the query, which precedes the bounds. */
     q.keys.lo = read_str_or_bin(&r, SIZE_MAX);
     q.keys.hi = read_str_or_bin(&r, SIZE_MAX);
     q.last = read_u64(&r);
@@ -440,12 +461,13 @@ static void serve_changes(struct node *n, struct pending_read *x)
     struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
-    enum err err = read_query(n, x, &query, &errmsg);
+    enum err err = decode_authorized_query(n, x, &query, &errmsg);
     const size_t room_bytes = room_for_result(x);
     if (err == ERR_OK) {
-        struct kv_history_query q = read_history_query(x, query.args);
+        struct kv_history_query q = decode_history_query(x, query.args);
         q.watcher = x->watched_only ? n->scripts : NULL;
         q.bytes_max = room_bytes;
+        /* Without changes to report, the read either blocks or returns an empty list. */
         if (!kv_history_read(n, &q, &n->apply.result)) {
             x->version = n->apply.last_applied + 1;
             bool reports_progress =
@@ -465,7 +487,7 @@ static void serve_query(struct node *n, struct pending_read *x)
     struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
-    enum err err = read_query(n, x, &query, &errmsg);
+    enum err err = decode_authorized_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
         state_track_reads(n->state, x->read_set);
         err = machines_query(n->machines, &query, &n->apply.result, &errmsg);
@@ -474,6 +496,7 @@ static void serve_query(struct node *n, struct pending_read *x)
     if (err == ERR_MACHINE_ERROR) {
         machine_errors_add(n, query.machine, &errmsg);
     }
+    /* A blocking query waits for a write if the caller already has this version of the result. */
     if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
         x->was_held = false;
@@ -491,18 +514,18 @@ static void serve_query(struct node *n, struct pending_read *x)
 static void serve_range(struct node *n, struct pending_read *x)
 {
     if (budget_is_exceeded(x->caller.account)) {
-        wait_for_room(n, x, 1);
+        wait_for_room(n, x, 1); /* The size of the page is unknown, so any room will do. */
         return;
     }
     struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
-    enum err err = read_query(n, x, &query, &errmsg);
+    enum err err = decode_authorized_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
         err = kv_ranges_step(n, &query, x->user, &x->caller, &x->range, &n->apply.result, &errmsg);
     }
     if (err == ERR_OK && n->apply.result.size == 0) {
-        read_queue_append(x->batch->queue, x);
+        read_queue_append(x->batch->queue, x); /* Only the last step produces a result. */
     } else {
         complete_with_result(n, x, err, &errmsg);
     }
@@ -563,6 +586,7 @@ static void reject_no_space(struct node *n)
     }
 }
 
+/* Runs a read, or holds it until node_drained() if its caller cannot accept a reply now. */
 static void serve_or_hold(struct node *n, struct pending_read *x)
 {
     x->wanted_bytes = 0;
@@ -598,11 +622,12 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
-/* Serves the first read of a lane.
+/* Serves the first read of a lane, and pauses the lane if it wastes time on reads that block again.
  *
  * A query that reads a range is woken by every write, and so is a poll whose prefix is too long for
- * the index. The pause limits such reads to a small share of the event loop's time, however many of
- * them there are. An empty lane pauses too, or a few of them would delay every write. */
+ * the index of waiters. The pause limits such reads to a small share of the event loop's time,
+ * however many of them there are. A lane that has become empty pauses too, or even a few such reads
+ * would delay every write. */
 static void serve_lane(struct node *n, struct read_lane *lane)
 {
     struct reads *r = &n->reads;
@@ -654,8 +679,7 @@ static void review_read(struct node *n, struct pending_read *x)
 {
     bool awaits_write =
         x->read_set != NULL || x->long_poll || x->min_index > node_last_pos(n).index;
-    if (is_disconnected(x) ||
-        (awaits_write && x->caller.is_closing != NULL && x->caller.is_closing(x->caller.ctx))) {
+    if (is_disconnected(x) || (awaits_write && is_closing(x))) {
         complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
     } else if (awaits_write && n->reads.stale_reason != NULL && !x->caller.is_script) {
         complete_read(
@@ -664,12 +688,14 @@ static void review_read(struct node *n, struct pending_read *x)
         struct errmsg errmsg = {""};
         struct machine_query query;
         x->users_version = node_users_generation(n);
-        if (read_query(n, x, &query, &errmsg) == ERR_DENIED) {
+        if (decode_authorized_query(n, x, &query, &errmsg) == ERR_DENIED) {
             complete_read(n, x, &(struct node_reply){.err = ERR_DENIED, .message = errmsg.text});
         }
     }
 }
 
+/* For one time slice, continues the review that node_review_reads() has requested. Reads may have
+ * completed since then, so the list can run out early. */
 static void review_slice(struct node *n)
 {
     struct reads *r = &n->reads;
@@ -757,6 +783,8 @@ static void expire_read(struct node *n, struct pending_read *x, uint64_t now_us)
     } else if (x->batch->queue == &r->starting) {
         complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_MESSAGE});
     } else if (x->kind == READ_CHANGES && x->version <= n->apply.last_applied + 1) {
+        /* A poll whose start index this node has reached ends without an error, and tells the
+         * caller where to continue. */
         struct buffer none = {0};
         unblock_poll(n, x);
         kv_history_write_empty(x->version, &none);

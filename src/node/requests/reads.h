@@ -38,7 +38,7 @@ struct pending_read {
     struct key_waiter poll;          /* In kv_history.polls while a long poll is blocked. */
     /* Result version that the caller already has; for READ_CHANGES, the start index. */
     uint64_t version;
-    bool long_poll;          /* READ_CHANGES: block until a change exists. */
+    bool long_poll;          /* See struct read_request. */
     bool watched_only;       /* See struct read_request. */
     uint64_t recorded_bytes; /* kv_history.recorded_bytes when the read arrived. */
     bool was_woken;          /* Has run again after it blocked. */
@@ -46,14 +46,14 @@ struct pending_read {
     struct kv_range_read range;
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
-    share_id user;
-    share_id owner; /* owner of its claims and lanes: the user, if any, or the app */
+    share_id user;        /* share_id_of(caller.user); SHARE_EXEMPT for unrestricted scripts */
+    share_id owner;       /* owner of its claims and lanes: the user, if any, or the app */
     /* This read's claims on the pools in struct reads. */
     struct share_claim bytes_claim, waiting_claim, future_claim;
     struct budget_charge charge;
     size_t wanted_bytes;    /* Room that the read is waiting for in the caller's account, or 0. */
     uint64_t users_version; /* node_users_generation() at the last permission check */
-    TAILQ_ENTRY(pending_read) review_link;
+    TAILQ_ENTRY(pending_read) review_link; /* Link in reads.all. */
     UT_hash_handle hh; /* In reads.by_request_id if the caller has a request ID. */
 };
 
@@ -68,12 +68,12 @@ struct reads {
     struct wheel deadlines;
     struct pending_read *by_request_id; /* Hash table of the reads of scripts. */
     uint32_t count;
-    uint32_t standing_count; /* Reads that an app keeps open for as long as it has a watch. */
-    uint64_t query_bytes;
-    uint64_t next_token;
-    uint64_t request_token;         /* Token of the outstanding request to the leader, or 0. */
-    uint64_t retry_us;              /* Next time to retry the fresh queue. */
-    struct share_pool bytes_pool;   /* all reads, weighted by size */
+    uint32_t standing_count;      /* Reads that an app keeps open for as long as it has a watch. */
+    uint64_t query_bytes;         /* Total size of the queries of all pending reads. */
+    uint64_t next_token;          /* Counter that numbers the ReadIndex requests. */
+    uint64_t request_token;       /* Token of the outstanding request to the leader, or 0. */
+    uint64_t retry_us;            /* Next time to retry the fresh queue. */
+    struct share_pool bytes_pool; /* all reads, weighted by size */
     struct share_pool waiting_pool; /* reads that may wait for a write, with the same weights */
     struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
     struct read_lanes lanes, paused_lanes; /* See read_queues.h. */
@@ -101,14 +101,17 @@ struct read_request {
     uint64_t timeout_us;
     struct node_caller caller;
 };
+
 void reads_init(struct node *n);
 /* Fails all pending reads at shutdown. */
 void reads_fail_all(struct node *n);
+/* Admits a read, or rejects it at the end of the round. Copies the query. */
 void reads_add(struct node *n, const struct read_request *r);
 /* Fails the read with this node_caller.request_id with ERR_CANCELED, and closes its cursor. */
 void reads_cancel(struct node *n, uint64_t request_id);
 /* Requests a read index for the reads that need one. */
 void reads_round(struct node *n);
+/* Handles the Raft core's answer to a ReadIndex request. */
 void reads_on_result(struct node *n, const struct raft_read_result *result);
 void reads_leader_changed(struct node *n);
 /* Makes reads wait for their indexes again after the state has been rolled back. */
@@ -120,7 +123,10 @@ void reads_fail_blocked(struct node *n);
 void reads_set_stale(struct node *n, const char *reason);
 /* Serves reads that are ready. Returns true if more are ready. */
 bool reads_serve(struct node *n);
+/* Expires the reads that have timed out, ends the pauses of lanes, and retries read index
+ * requests. */
 void reads_tick(struct node *n, uint64_t now_us);
+/* Returns the time at which reads_tick() is due, or UINT64_MAX. */
 uint64_t reads_deadline(const struct node *n);
 
 #endif

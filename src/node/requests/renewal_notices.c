@@ -14,6 +14,7 @@ enum { RESULT_BYTES_MAX = 512 }; /* Enough for a combined renewal whose leases a
 
 void renewal_notices_on_forwarded(struct node *n, raft_id from, const struct entry *e)
 {
+    /* If seq is 0, the field `session` holds an idempotency key instead. */
     struct peer_link *peer = e->seq != 0 ? peers_find(n, from) : NULL;
     if (peer != NULL) {
         memcpy(peer->renewal_notices.session, e->session, sizeof e->session);
@@ -31,8 +32,11 @@ static struct peer_link *find_proposer(const struct node *n, const struct entry 
     return NULL;
 }
 
-/* The end of a lease is not reported early, because its holder would still see the lease's keys.
- * The sender of a combined renewal asks again about each missing lease. */
+/* Returns true for a successful renewal of one lease, whose result has ttl_ms, or for a combined
+ * renewal, whose result has the list `missing`.
+ *
+ * The end of a lease is not reported early, because its holder would still see the lease's keys. A
+ * combined renewal is safe to report, because its sender asks again about each missing lease. */
 static bool has_extended_lease(const struct entry *e, struct bytes result)
 {
     struct entry_origin origin;
@@ -42,6 +46,8 @@ static bool has_extended_lease(const struct entry *e, struct bytes result)
            (view_u64(result, "ttl_ms") > 0 || view_get(result, "missing").size > 0);
 }
 
+/* Counts a notice against the limit of the current period. Returns false if it exceeds the
+ * limit. */
 static bool take_allowance(struct renewal_notices *notices, struct bytes result, uint64_t now_us)
 {
     if (now_us >= notices->period_end_us) {
@@ -60,8 +66,10 @@ void renewal_notices_on_applied(struct node *n, const struct entry *e, struct by
     }
     struct peer_link *peer = find_proposer(n, e);
     if (peer == NULL || !transport_is_congested(n->ports.transport, peer->id) ||
-        !has_extended_lease(e, result) ||
-        !take_allowance(&peer->renewal_notices, result, node_now(n))) {
+        !has_extended_lease(e, result)) {
+        return;
+    }
+    if (!take_allowance(&peer->renewal_notices, result, node_now(n))) {
         return;
     }
     struct buffer params = {0};

@@ -14,7 +14,9 @@ enum {
     TIMEOUT_US = 2000000,
     RETRY_US = 100000,
 };
+#define PROPOSAL_PENDING UINT64_MAX /* in release_proof.retry_us */
 
+/* Writes the hash of a secret to out in hexadecimal, and returns out. */
 static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_STRING_LENGTH])
 {
     uint8_t hash[SHA256_DIGEST_LENGTH];
@@ -45,12 +47,15 @@ void script_leases_on_proof(struct node *n, const uint8_t secret[16], bool is_ve
     fresh.is_verified = is_verified || machine_kv_has_bound_lease(n->state, fresh.hash);
     struct release_proof *victim = NULL;
     for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
+        /* A proof whose retention has ended is no longer protected from displacement. */
         p->is_verified = p->is_verified && now_us < p->until_us;
         if (strcmp(p->hash, fresh.hash) == 0) {
             p->is_verified = p->is_verified || fresh.is_verified;
             return;
         }
-        if (p->retry_us != UINT64_MAX && (victim == NULL || is_less_valuable(p, victim))) {
+        /* The callback of a pending proposal refers to its slot, which therefore cannot be
+         * reused. */
+        if (p->retry_us != PROPOSAL_PENDING && (victim == NULL || is_less_valuable(p, victim))) {
             victim = p;
         }
     }
@@ -75,8 +80,8 @@ static void propose_revocation(struct node *n, struct release_proof *p)
     write_text(&payload, "lease_revoke");
     write_map(&payload, 1);
     write_text_field(&payload, "proof", p->hash);
-    p->retry_us = UINT64_MAX;
-    p->is_verified = true;
+    p->retry_us = PROPOSAL_PENDING;
+    p->is_verified = true; /* A lease is bound to it. */
     proposals_add(n, &(struct proposal){.kind = ENTRY_COMMAND,
                                         .machine = bytes_of_string("kv"),
                                         .payload = {buffer_bytes(&payload)},
@@ -87,6 +92,7 @@ static void propose_revocation(struct node *n, struct release_proof *p)
     buffer_close(&payload);
 }
 
+/* Records the secrets that this node's own guardian has revealed since the last call. */
 static void read_guardian_proofs(struct node *n)
 {
     uint32_t *seen = &n->script_leases.revealed_seen;

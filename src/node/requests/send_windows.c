@@ -15,12 +15,13 @@ enum {
     WINDOW_BYTES = 2 << 20,
     COMMAND_OVERHEAD_BYTES = 256, /* in a weight */
     ENTRY_OVERHEAD_BYTES = 48,    /* on the wire */
-    /* Any such command may turn out to use its whole instruction limit, whatever its size. */
+    /* Minimum weight of a command whose cost does not follow from its size. Such a command may turn
+     * out to use its whole instruction limit. */
     UNPREDICTABLE_WEIGHT = WINDOW_BYTES / 64,
-    /* An instruction weighs as much as a byte. The estimates allow this multiple of the commands
-     * that the window has recently held, and expire without use. */
+    /* An instruction weighs as much as a byte. An estimate is kept so high that a window admits at
+     * most this multiple of the commands that it has recently held. */
     GROWTH_FACTOR = 4,
-    COST_LIFETIME_US = 1000000,
+    COST_LIFETIME_US = 1000000, /* An estimate expires if it is not updated for this long. */
     /* The limit for all windows, and the time in which that amount should complete. */
     LIMIT_BYTES_MIN = 256 << 10,
     LIMIT_BYTES_MAX = 4 << 20,
@@ -49,7 +50,9 @@ static bool has_predictable_cost(const struct machine_request *q)
            bytes_is(q->name, "lease_grant") || bytes_is(q->name, "lease_keep");
 }
 
-/* Exempt users have the lower half of the table, so that no other user can raise their estimates. */
+/* Returns the index of a command's estimate in send_windows.costs, or 0 if it is weighed by its
+ * size. Exempt users have the lower half of the table, so that no other user can raise their
+ * estimates. */
 static uint32_t get_cost_index(share_id user, const struct machine_request *q)
 {
     enum { HALF = SEND_COSTS_COUNT / 2 };
@@ -90,11 +93,14 @@ void send_window_record_cost(struct send_windows *all, const struct pending *x,
     struct send_cost *cost = &all->costs[slot->cost_index];
     /* The size already accounts for the instructions that store large arguments. */
     uint64_t observed = instructions - min_u64(instructions, x->content.size / 2);
-    /* Exempt users are rejected instead of waiting, so their estimates are not cautious. */
+    /* The estimate of an ordinary user is cautious: it starts from the maximum, and has a lower
+     * bound that follows from GROWTH_FACTOR. That of an exempt user is not, because a high estimate
+     * gets its commands rejected instead of delayed. */
     if (slot->window->user != SHARE_EXEMPT) {
         cost->instructions = get_cost(all, slot->cost_index, now_us);
         observed = max_u64(observed, WINDOW_BYTES / GROWTH_FACTOR / slot->position);
     }
+    /* The estimate is a moving average in which the latest command counts for one eighth. */
     *cost = (struct send_cost){.instructions = (7 * cost->instructions + observed) / 8,
                                .updated_us = now_us};
 }
@@ -122,8 +128,10 @@ static uint64_t weigh(share_id user, uint32_t cost_index, const struct machine_r
     if (user == SHARE_EXEMPT && !x->is_renewal) {
         return 0;
     }
+    /* The installation of a state machine fills the window. It may run a migration, which costs as
+     * much as 30 commands each time that it fails. */
     if (x->kind == ENTRY_MACHINE) {
-        return WINDOW_BYTES; /* A migration that fails costs as much as 30 commands each time. */
+        return WINDOW_BYTES;
     }
     uint64_t weight = x->content.size + count_commands(q, x) * COMMAND_OVERHEAD_BYTES;
     return cost_index == 0 ? weight : max_u64(weight, UNPREDICTABLE_WEIGHT);
@@ -157,6 +165,7 @@ static bool can_send(const struct send_windows *all, const struct window_slot *s
            (all->sent_bytes < all->limit_bytes || w->sent_bytes + slot->bytes <= GUARANTEED_BYTES);
 }
 
+/* Counts a command as sent in its window and in the total of all windows. */
 static void admit(struct send_windows *all, struct window_slot *slot, uint64_t now_us)
 {
     struct send_window *w = slot->window;
@@ -197,9 +206,12 @@ bool send_window_enter(struct send_windows *all, share_id user,
     return !x->slot.is_waiting;
 }
 
-/* Derives the limit from the bytes that completed while this command was in the log. A prompt
- * command shows only that the cluster is at least that fast, so it never lowers the limit. It at
- * most doubles the amount, because a link can pass a short burst faster than it can sustain. */
+/* Counts a completed command, and sets the limit to the bytes that would complete in DELAY_US at
+ * the rate that was observed while the command was in the log.
+ *
+ * A command that took at most DELAY_US shows only that the cluster is at least that fast, so it
+ * never lowers the limit. The extrapolation at most doubles the observed bytes, because a link can
+ * pass a short burst faster than it can sustain. */
 static void update_limit(struct send_windows *all, const struct window_slot *slot, uint64_t now_us)
 {
     all->completed_bytes += slot->bytes;
@@ -241,8 +253,14 @@ void send_window_leave(struct send_windows *all, struct pending *x, uint64_t now
 bool send_window_must_retain(const struct send_windows *all, const struct pending *x)
 {
     const struct send_window *w = x->slot.window;
-    return w != NULL && (w->user != SHARE_EXEMPT ||
-                         (!w->is_for_renewals && all->sent_bytes >= all->limit_bytes));
+    if (w == NULL) {
+        return false;
+    }
+    if (w->user != SHARE_EXEMPT) {
+        return true;
+    }
+    /* The commands of exempt users are retained only while they help to fill the common limit. */
+    return !w->is_for_renewals && all->sent_bytes >= all->limit_bytes;
 }
 
 struct pending *send_windows_admit(struct send_windows *all, uint64_t now_us)

@@ -30,7 +30,8 @@ TAILQ_HEAD(pending_list, pending);
 struct send_window {
     TAILQ_ENTRY(send_window) link;
     share_id user;
-    bool is_for_renewals, is_for_internal_renewals;
+    bool is_for_renewals;
+    bool is_for_internal_renewals;    /* those of scripts; implies is_for_renewals */
     uint64_t sent_weight, sent_bytes; /* totals of the admitted commands */
     uint32_t sent_count;
     struct pending_list waiting;
@@ -56,7 +57,8 @@ struct send_windows {
 /* A command's place in a window. Zero for a retry that has joined its original. */
 struct window_slot {
     struct send_window *window;
-    uint64_t weight, bytes;
+    uint64_t weight;     /* counts toward the limit of its window */
+    uint64_t bytes;      /* counts toward the limit of all windows; 0 for a renewal */
     uint32_t position;   /* send_window.sent_count just after the admission */
     uint32_t cost_index; /* in send_windows.costs, or 0 if the cost is proportional to the size */
     uint64_t admitted_us, completed_bytes; /* the time and send_windows' counter at admission */

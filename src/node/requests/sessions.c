@@ -11,9 +11,13 @@
 
 enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* Maximum encoded sizes. */
 
+/* The kinds of records that expire: a session, and the outcome stored for an idempotency key. */
+enum record_kind { KIND_SESSION = 's', KIND_OUTCOME = 'k' };
+
 /* Offsets in a key of the expiration index, which is the longest key. */
 enum { EXPIRY_TIME_AT = 3, EXPIRY_ID_AT = EXPIRY_TIME_AT + 8 };
 
+/* A key in the replicated state; see sessions.h for the layout. */
 struct key_text {
     uint8_t text[EXPIRY_ID_AT + ENTRY_SESSION_BYTES];
     size_t size;
@@ -24,7 +28,7 @@ static struct bytes key_bytes(const struct key_text *k)
     return bytes_of(k->text, k->size);
 }
 
-static struct key_text record_key(char kind, const uint8_t *id)
+static struct key_text record_key(enum record_kind kind, const uint8_t *id)
 {
     struct key_text k = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)kind}, .size = 2};
     memcpy(k.text + 2, id, ENTRY_SESSION_BYTES);
@@ -32,7 +36,8 @@ static struct key_text record_key(char kind, const uint8_t *id)
     return k;
 }
 
-static struct key_text expiry_key(int64_t expiry_ms, char kind, const uint8_t *id)
+/* The time is in big-endian order, so that the index is sorted by it. */
+static struct key_text expiry_key(int64_t expiry_ms, enum record_kind kind, const uint8_t *id)
 {
     struct key_text k = {.text = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind}, .size = EXPIRY_TIME_AT};
     for (int shift = 56; shift >= 0; shift -= 8) {
@@ -51,7 +56,8 @@ static void put(struct sessions *s, const struct key_text *key, struct bytes val
     ASSERT(e == ERR_OK);
 }
 
-static void put_expiry(struct sessions *s, int64_t expiry_ms, char kind, const uint8_t *id)
+static void put_expiry(struct sessions *s, int64_t expiry_ms, enum record_kind kind,
+                       const uint8_t *id)
 {
     struct key_text key = expiry_key(expiry_ms, kind, id);
     put(s, &key, empty);
@@ -72,7 +78,7 @@ static void store_session(struct sessions *s, const uint8_t *id,
         write_u64(&value, record->ranges[i].from);
         write_u64(&value, record->ranges[i].to);
     }
-    struct key_text key = record_key('s', id);
+    struct key_text key = record_key(KIND_SESSION, id);
     put(s, &key, buffer_bytes(&value));
     buffer_close(&value);
 }
@@ -92,7 +98,7 @@ static struct session_record *load_session(struct sessions *s, const uint8_t *id
         return &s->latest;
     }
     sessions_flush(s);
-    struct key_text key = record_key('s', id);
+    struct key_text key = record_key(KIND_SESSION, id);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
         return NULL;
@@ -116,7 +122,7 @@ static struct session_record *load_session(struct sessions *s, const uint8_t *id
 
 /* ---- Applied sequence numbers ---------------------------------------------------------------- */
 
-static bool session_has(const struct session_record *r, uint64_t seq)
+static bool is_seq_applied(const struct session_record *r, uint64_t seq)
 {
     if (seq <= r->low) {
         return true;
@@ -143,12 +149,14 @@ static void close_first_gap(struct session_record *r)
 }
 
 /* Adds a number that is not in the record, merging the ranges that become adjacent. */
-static void session_add(struct session_record *r, uint64_t seq)
+static void mark_seq_applied(struct session_record *r, uint64_t seq)
 {
     uint32_t at = 0;
     while (at < r->ranges_count && r->ranges[at].to < seq) {
         at++;
     }
+    /* The number extends this range at its end or at its start, or else forms a new range before
+     * it. */
     if (at < r->ranges_count && r->ranges[at].to == seq) {
         r->ranges[at].to++;
         if (at + 1 < r->ranges_count && r->ranges[at + 1].from == seq + 1) {
@@ -195,7 +203,7 @@ static void set_counter(struct sessions *s, enum counter counter, uint64_t count
 }
 
 /* Finds the record of the given kind that expires first. */
-static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms,
+static bool first_expiry(const struct sessions *s, enum record_kind kind, int64_t *expiry_ms,
                          struct key_text *out)
 {
     const uint8_t from[] = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind};
@@ -214,7 +222,9 @@ static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms
     return true;
 }
 
-/* Returns true if the key may have been stored and then evicted. */
+/* Returns true if an idempotency key that has no record may have had one that is now gone. That is
+ * possible if the command was first sent about ttl_ms ago, or if the table is full and even its
+ * oldest record was stored after the command was first sent. */
 static bool may_be_evicted(const struct sessions *s, const struct entry *e)
 {
     /* Leave a margin: after a full cluster restart, the original entry's timestamp can be up to a
@@ -225,23 +235,24 @@ static bool may_be_evicted(const struct sessions *s, const struct entry *e)
     int64_t expiry_ms;
     struct key_text oldest;
     return get_counter(s, COUNTER_KEYS) >= SESSIONS_KEYS_MAX &&
-           first_expiry(s, 'k', &expiry_ms, &oldest) && expiry_ms - s->ttl_ms > e->first_sent_ms;
+           first_expiry(s, KIND_OUTCOME, &expiry_ms, &oldest) &&
+           expiry_ms - s->ttl_ms > e->first_sent_ms;
 }
 
 static enum session_verdict check_key(const struct sessions *s, const struct entry *e,
                                       struct outcome *outcome)
 {
-    struct key_text key = record_key('k', e->session);
+    struct key_text key = record_key(KIND_OUTCOME, e->session);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
         return may_be_evicted(s, e) ? SESSION_EXPIRED : SESSION_FRESH;
     }
     struct reader r = reader_of(value);
     read_array_of(&r, 4);
-    read_i64(&r);
+    read_i64(&r); /* cluster_time_ms */
     outcome->err = (enum err)read_u32_max(&r, ERR_COUNT - 1);
     outcome->message = read_str(&r, SIZE_MAX);
-    outcome->result_dropped = reader_peek(&r) == WIRE_EXT;
+    outcome->result_dropped = reader_peek(&r) == WIRE_EXT; /* See encode_outcome(). */
     outcome->result = read_raw(&r);
     ASSERT(reader_end(&r) == ERR_OK);
     return SESSION_DUPLICATE;
@@ -286,8 +297,8 @@ static void refund_outcome(struct sessions *s, const struct key_text *key)
     }
 }
 
-static void record_key_outcome(struct sessions *s, const struct entry *e,
-                               const struct outcome *outcome)
+/* Stores the outcome for an idempotency key, or only its error code if the budget is exhausted. */
+static void store_outcome(struct sessions *s, const struct entry *e, const struct outcome *outcome)
 {
     struct buffer value = {0};
     encode_outcome(e, outcome, &value);
@@ -299,9 +310,9 @@ static void record_key_outcome(struct sessions *s, const struct entry *e,
         encode_outcome(e, &brief, &value);
         ASSERT(value.size <= SESSIONS_SMALL_RECORD_BYTES);
     }
-    struct key_text key = record_key('k', e->session);
+    struct key_text key = record_key(KIND_OUTCOME, e->session);
     put(s, &key, buffer_bytes(&value));
-    put_expiry(s, e->cluster_time_ms + s->ttl_ms, 'k', e->session);
+    put_expiry(s, e->cluster_time_ms + s->ttl_ms, KIND_OUTCOME, e->session);
     buffer_close(&value);
     uint64_t keys = get_counter(s, COUNTER_KEYS) + 1;
     set_counter(s, COUNTER_KEYS, keys);
@@ -312,7 +323,7 @@ static void record_key_outcome(struct sessions *s, const struct entry *e,
 
 /* ---- Public functions ------------------------------------------------------------------------ */
 
-static bool has_session(const struct entry *e)
+static bool has_session_or_key(const struct entry *e)
 {
     static const uint8_t none[ENTRY_SESSION_BYTES];
     return memcmp(e->session, none, sizeof none) != 0;
@@ -322,7 +333,7 @@ enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
                                     struct outcome *outcome)
 {
     *outcome = (struct outcome){.err = ERR_OK};
-    if (!has_session(e)) {
+    if (!has_session_or_key(e)) {
         return SESSION_FRESH;
     }
     if (e->seq == 0) {
@@ -332,7 +343,7 @@ enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
     if (record == NULL) {
         return SESSION_EXPIRED;
     }
-    return session_has(record, e->seq) ? SESSION_DUPLICATE : SESSION_FRESH;
+    return is_seq_applied(record, e->seq) ? SESSION_DUPLICATE : SESSION_FRESH;
 }
 
 /* Extends a session's expiration, at most once per ttl_ms / 16. */
@@ -342,25 +353,25 @@ static void touch_session(struct sessions *s, const uint8_t *id, struct session_
     if (time_ms - record->last_ms < s->ttl_ms / 16) {
         return;
     }
-    struct key_text old = expiry_key(record->last_ms + s->ttl_ms, 's', id);
+    struct key_text old = expiry_key(record->last_ms + s->ttl_ms, KIND_SESSION, id);
     bool existed = state_delete(s->state, key_bytes(&old));
     ASSERT(existed);
     record->last_ms = time_ms;
-    put_expiry(s, time_ms + s->ttl_ms, 's', id);
+    put_expiry(s, time_ms + s->ttl_ms, KIND_SESSION, id);
 }
 
 void sessions_record(struct sessions *s, const struct entry *e, const struct outcome *outcome)
 {
-    if (!has_session(e)) {
+    if (!has_session_or_key(e)) {
         return;
     }
     if (e->seq == 0) {
-        record_key_outcome(s, e, outcome);
+        store_outcome(s, e, outcome);
         return;
     }
     struct session_record *record = load_session(s, e->session);
     ASSERT(record != NULL); /* sessions_check() returned SESSION_FRESH. */
-    session_add(record, e->seq);
+    mark_seq_applied(record, e->seq);
     touch_session(s, e->session, record, e->cluster_time_ms);
     s->dirty = true;
 }
@@ -370,7 +381,7 @@ enum err sessions_open(struct sessions *s, const struct entry *e)
     struct reader r = reader_of(e->payload);
     int64_t opened_ms = read_i64(&r);
     if (reader_end(&r) != ERR_OK || opened_ms < 0 || opened_ms > ENTRY_TIME_MS_MAX ||
-        !has_session(e)) {
+        !has_session_or_key(e)) {
         return ERR_INVALID;
     }
     if (load_session(s, e->session) != NULL) {
@@ -384,31 +395,34 @@ enum err sessions_open(struct sessions *s, const struct entry *e)
     const struct session_record record = {
         .last_ms = opened_ms > e->cluster_time_ms ? opened_ms : e->cluster_time_ms};
     store_session(s, e->session, &record);
-    put_expiry(s, record.last_ms + s->ttl_ms, 's', e->session);
+    put_expiry(s, record.last_ms + s->ttl_ms, KIND_SESSION, e->session);
     return ERR_OK;
 }
 
 /* Removes up to records_max records that have expired or are among the `excess` oldest. Returns the
  * number removed. */
-static uint64_t expire_records(struct sessions *s, char kind, int64_t time_ms, uint64_t excess,
-                               uint32_t records_max)
+static uint64_t expire_records(struct sessions *s, enum record_kind kind, int64_t time_ms,
+                               uint64_t excess, uint32_t records_max)
 {
     uint64_t removed = 0;
     while (removed < records_max) {
         int64_t expiry_ms;
         struct key_text expiry;
-        if (!first_expiry(s, kind, &expiry_ms, &expiry) ||
-            (expiry_ms > time_ms && removed >= excess)) {
+        if (!first_expiry(s, kind, &expiry_ms, &expiry)) {
+            break;
+        }
+        const bool is_due = expiry_ms <= time_ms || removed < excess;
+        if (!is_due) {
             break;
         }
         struct key_text record = record_key(kind, expiry.text + EXPIRY_ID_AT);
-        if (kind == 'k') {
+        if (kind == KIND_OUTCOME) {
             refund_outcome(s, &record);
         }
         bool existed = state_delete(s->state, key_bytes(&record));
         ASSERT(existed);
         state_delete(s->state, key_bytes(&expiry));
-        s->has_latest = false;
+        s->has_latest = false; /* The record may have been the cached session. */
         removed++;
     }
     return removed;
@@ -420,10 +434,10 @@ static int64_t next_due_ms(const struct sessions *s, uint64_t keys)
     int64_t due_ms = INT64_MAX;
     int64_t expiry_ms;
     struct key_text key;
-    if (first_expiry(s, 's', &expiry_ms, &key)) {
+    if (first_expiry(s, KIND_SESSION, &expiry_ms, &key)) {
         due_ms = expiry_ms;
     }
-    if (first_expiry(s, 'k', &expiry_ms, &key) && expiry_ms < due_ms) {
+    if (first_expiry(s, KIND_OUTCOME, &expiry_ms, &key) && expiry_ms < due_ms) {
         due_ms = expiry_ms;
     }
     return keys > SESSIONS_KEYS_MAX ? 0 : due_ms;
@@ -434,12 +448,12 @@ void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max)
     if (time_ms < s->next_expiry_ms) {
         return;
     }
-    sessions_flush(s);
-    expire_records(s, 's', time_ms, 0, records_max);
+    sessions_flush(s); /* expire_records() discards the cache. */
+    expire_records(s, KIND_SESSION, time_ms, 0, records_max);
     uint64_t keys = get_counter(s, COUNTER_KEYS);
     if (keys > 0) {
         uint64_t excess = keys > SESSIONS_KEYS_MAX ? keys - SESSIONS_KEYS_MAX : 0;
-        uint64_t removed = expire_records(s, 'k', time_ms, excess, records_max);
+        uint64_t removed = expire_records(s, KIND_OUTCOME, time_ms, excess, records_max);
         if (removed > 0) {
             keys -= removed;
             set_counter(s, COUNTER_KEYS, keys);

@@ -39,8 +39,10 @@ enum {
      * Together with SESSIONS_KEYS_MAX, these limits bound memory use. */
     SESSIONS_SMALL_RECORD_BYTES = 128,
     SESSIONS_LARGE_RECORDS_BYTES_MAX = 8 << 20,
+    /* Values of records_max for sessions_expire(). An ENTRY_TIME removes more records than other
+     * entries, so that idle clusters also clean up. */
     SESSIONS_EXPIRE_PER_ENTRY = 4,
-    SESSIONS_EXPIRE_PER_TIME = 256, /* Per ENTRY_TIME, so that idle clusters also clean up. */
+    SESSIONS_EXPIRE_PER_TIME = 256,
 };
 
 struct seq_range {
@@ -52,7 +54,7 @@ struct session_record {
     int64_t last_ms; /* Last use, accurate to ttl_ms / 16. */
     uint64_t low;
     uint32_t ranges_count;
-    struct seq_range ranges[SESSIONS_RANGES_MAX + 1];
+    struct seq_range ranges[SESSIONS_RANGES_MAX + 1]; /* one spare, until a gap is closed */
 };
 
 /* Initialize state and ttl_ms and zero the rest. The other fields cache the most recently used

@@ -52,6 +52,27 @@ static bool has_successor(struct node *n, raft_id target)
     return false;
 }
 
+raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struct node *, raft_id))
+{
+    const struct membership *members = members_current(n);
+    uint32_t first = 0;
+    for (uint32_t i = 0; i < members->count; i++) {
+        if (members->at[i].id == after) {
+            first = i + 1;
+        }
+    }
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[(first + i) % members->count];
+        if (is_connected_voter(n, m) && !peers_has_withdrawn(n, m->id) &&
+            (accepts == NULL || accepts(n, m->id))) {
+            return m->id;
+        }
+    }
+    return 0;
+}
+
+/* Ends the active transfer, if any, and replies to its caller. After a failure, the leader-only
+ * work resumes unless the node is stopping. */
 static void complete_transfer(struct node *n, enum err err, const char *message)
 {
     struct transfer *t = &n->transfer;
@@ -73,7 +94,7 @@ static void complete_transfer(struct node *n, enum err err, const char *message)
 }
 
 /* Starts the transfer in the core. Leader-only work must already have stopped. */
-static void transfer_start(struct node *n)
+static void start_core_transfer(struct node *n)
 {
     struct transfer *t = &n->transfer;
     ASSERT(t->active);
@@ -153,7 +174,9 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
                         "Run moonkeeper status for the remedy");
         return;
     }
-    /* A target that is about to connect is worth a short interruption of the work, but not a long one. */
+    /* The leader-only work stops before the core looks for the target. If that is quick, a target
+     * that is not connected yet gets its chance. Work that is slow to stop is not interrupted for a
+     * transfer that will probably fail. */
     if (has_leader_work(n) && transfer_grace_us(n) > LONG_GRACE_US && !has_successor(n, target)) {
         reject_transfer(n, reply, ctx, ERR_NOT_FOUND,
                         "cannot transfer leadership: the target must be a connected voter");
@@ -173,7 +196,7 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         script_host_end_leader_work(n->scripts); /* The script host reports when it is idle. */
         return;
     }
-    transfer_start(n);
+    start_core_transfer(n);
 }
 
 static bool can_hurry(const struct transfer *t)
@@ -211,7 +234,7 @@ void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node
 void transfer_leader_idle(struct node *n)
 {
     if (n->transfer.waiting_for_work) {
-        transfer_start(n);
+        start_core_transfer(n);
     }
 }
 
@@ -239,7 +262,8 @@ void transfer_aborted(struct node *n)
     } else if (n->shutdown.stage == SHUTDOWN_NONE) {
         complete_transfer(n, ERR_TIMEOUT,
                           "leadership transfer timed out; an election is in progress");
-    } /* Otherwise transfer_leader_changed() completes the transfer. */
+    }
+    /* A stopping node waits for the next leader, so transfer_leader_changed() ends its transfer. */
 }
 
 /* ---- Graceful shutdown ----------------------------------------------------------------------- */
@@ -262,6 +286,7 @@ static bool is_stopping(const struct node *n)
     return n->shutdown.stage != SHUTDOWN_NONE && n->shutdown.stage != SHUTDOWN_DONE;
 }
 
+/* Sets the deadline of the shutdown, and publishes it to the guardian. */
 static void set_deadline(struct node *n, uint64_t deadline_us)
 {
     n->shutdown.deadline_us = deadline_us;
@@ -281,25 +306,6 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
     node_request_round(n);
 }
 
-raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struct node *, raft_id))
-{
-    const struct membership *members = members_current(n);
-    uint32_t first = 0;
-    for (uint32_t i = 0; i < members->count; i++) {
-        if (members->at[i].id == after) {
-            first = i + 1;
-        }
-    }
-    for (uint32_t i = 0; i < members->count; i++) {
-        const struct membership_member *m = &members->at[(first + i) % members->count];
-        if (is_connected_voter(n, m) && !peers_has_withdrawn(n, m->id) &&
-            (accepts == NULL || accepts(n, m->id))) {
-            return m->id;
-        }
-    }
-    return 0;
-}
-
 /* Starts a transfer if this node leads. Returns true if the shutdown need not wait for one. */
 static bool poll_transfer(struct node *n, raft_id target)
 {
@@ -312,7 +318,8 @@ static bool poll_transfer(struct node *n, raft_id target)
          * example because all nodes are stopping at once. */
         enum raft_step_down_reason reason = n->hook_events.last_reason;
         bool transferring = n->transfer.active || reason == RAFT_STEP_DOWN_TRANSFER;
-        return n->leader != 0 || !transferring || reason == RAFT_STEP_DOWN_QUORUM_LOST;
+        bool awaits_leader = n->leader == 0 && transferring && reason != RAFT_STEP_DOWN_QUORUM_LOST;
+        return !awaits_leader;
     }
     if (!n->transfer.active) {
         uint64_t now = node_now(n);
@@ -347,8 +354,9 @@ static void advance_transfer(struct node *n)
     }
 }
 
-/* A node that abandoned a repair could not start again. The verification is needed too, because
- * the repair of the log may have relied on a snapshot that is also damaged. */
+/* Returns true while damaged files are being repaired or verified. A node that abandoned a repair
+ * could not start again. The verification is needed too, because the repair of the log may have
+ * relied on a snapshot that is also damaged. */
 static bool awaits_repair(const struct node *n)
 {
     return (n->repair.stage != REPAIR_NONE || store_is_damaged(n->store)) &&
@@ -412,8 +420,8 @@ void shutdown_advance(struct node *n)
     if (s->stage == SHUTDOWN_TRANSFER) {
         advance_transfer(n);
     }
-    /* The script host also finishes at the deadline, so the stage after this call would not show
-     * whether the scripts have been interrupted. */
+    /* At the deadline, the script host reports that it has finished even if scripts were
+     * interrupted. The warning below must therefore depend on the stage before advance_hooks(). */
     const bool awaits_scripts = s->stage == SHUTDOWN_HOOKS;
     if (awaits_scripts) {
         advance_hooks(n);

@@ -17,9 +17,9 @@ struct transfer {
     bool active;
     bool waiting_for_work; /* Waiting for the leader-only work to stop. */
     bool is_urgent;        /* The grace periods of leader-only work have been shortened. */
-    raft_id target;
-    raft_term term;
-    uint64_t timeout_us; /* Time limit once the leader-only work has stopped. */
+    raft_id target;        /* 0 lets the core choose. */
+    raft_term term;        /* Term in which the transfer began. */
+    uint64_t timeout_us;   /* Time limit once the leader-only work has stopped. */
     uint64_t deadline_us;
     node_reply_fn reply; /* NULL for internal transfers. */
     void *ctx;
@@ -47,19 +47,25 @@ void transfer_hurry(struct node *n);
  * transfer_can_evacuate(). */
 void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                        void *ctx);
+/* Returns true if this node leads, and can either begin a transfer or hurry the active one. */
 bool transfer_can_evacuate(const struct node *n);
 /* Returns the first possible successor that follows the member `after` in the circular order of the
  * membership, or 0. `accepts` is an additional condition, or NULL. */
 raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struct node *, raft_id));
 /* Returns an upper bound on the time that scripts take to stop any work. */
 uint64_t transfer_grace_us(const struct node *n);
+/* Completes the active transfer if another node leads, and fails it if this node was reelected. */
 void transfer_leader_changed(struct node *n);
+/* Handles the Raft core's note that it has given up on the transfer. */
 void transfer_aborted(struct node *n);
+/* Continues a transfer that has been waiting for the leader-only work to stop. */
 void transfer_leader_idle(struct node *n);
 /* Returns true if requests must be rejected because the node is draining, or is isolated during
  * shutdown. */
 bool shutdown_rejects_requests(struct node *n);
+/* Fails an overdue transfer, and requests a round while the node is stopping. */
 void shutdown_tick(struct node *n, uint64_t now_us);
+/* Advances the shutdown as far as possible, and calls its `done` function at the end. */
 void shutdown_advance(struct node *n);
 uint64_t shutdown_deadline(const struct node *n);
 void shutdown_close(struct node *n);

@@ -45,6 +45,7 @@ void tenures_report(struct node *n, const struct script_request *request)
     if (tenures->request_id != 0) { /* It belongs to an earlier leadership. */
         reply_to_report(n, ERR_NOT_LEADER);
     }
+    /* The parameters are [last_reported, open]; see struct tenures. */
     const struct bytes params = slice_bytes(request->params);
     tenures->last_reported = view_as_u64(view_at(params, 0));
     buffer_clear(&tenures->open);
@@ -90,12 +91,15 @@ struct bytes tenures_resolve_fence(struct node *n, struct bytes payload)
     if (!fence_tenure_parse(origin.fence_key, &tenure)) {
         return payload;
     }
-    /* The command is appended even so. It may be a retransmission of a successful command, and
-     * only its session can tell. */
-    if (!is_tenure_open(&n->tenures, tenure) && origin.fence == n->hook_events.ready_index) {
+    /* The command of an ended tenure is still appended, with a fence that fails. It may be a
+     * retransmission of a successful command, and only its session can tell. A token of another
+     * leadership fails anyway, and its tenure numbers mean nothing here. */
+    const bool has_current_token = origin.fence == n->hook_events.ready_index;
+    if (!is_tenure_open(&n->tenures, tenure) && has_current_token) {
         origin.fence = FENCE_TENURE_ENDED;
     }
-    /* The key of an ended tenure tells the proposers whose command has failed. */
+    /* The key stays in the entry only if the tenure has ended. Its token is then gone, so a
+     * proposer needs the key to recognize its own command. */
     if (origin.fence != FENCE_TENURE_ENDED) {
         origin.fence_key = (struct bytes){0};
     }

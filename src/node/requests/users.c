@@ -13,7 +13,11 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { PAGES_MAX = 64, HOUR_MS = 3600000, WARNINGS_MAX = 10 };
+enum {
+    PAGES_MAX = 64, /* Pages of the query "list" that are cached. */
+    HOUR_MS = 3600000,
+    WARNINGS_MAX = 10, /* Expiring credentials that are reported at a time. */
+};
 
 /* One valid token. A user has two valid tokens during the grace period after a token rotation. */
 struct known_user {
@@ -85,6 +89,7 @@ void users_log_change(struct node *n, const struct machine_command *command, str
     if (!bytes_is(command->machine, AUTH_USERS_MACHINE)) {
         return;
     }
+    /* The state machine ends the grace period of a rotated token in its command "wake". */
     struct bytes change = decode_string(view_at(command->payload, 0));
     struct bytes name = decode_string(view_get(buffer_bytes(&n->apply.result), "name"));
     if (name.size > 0) {
@@ -108,11 +113,12 @@ static void add_token(struct users *u, struct user user, struct bytes token, boo
     }
 }
 
+/* Adds the tokens on a page to the cache. The new elements point into the page. */
 static void index_page(struct users *u, struct bytes page)
 {
     struct reader r = reader_of(view_get(page, "users"));
     uint32_t count = read_array(&r);
-    /* Each user has at most two tokens. */
+    /* Each user has at most two tokens. One more element avoids a reallocation to size zero. */
     u->all = alloc_resize(u->all, u->count + 2 * count + 1, sizeof *u->all);
     for (uint32_t i = 0; i < count; i++) {
         struct bytes row = read_raw(&r);
@@ -133,7 +139,8 @@ static enum err reload_users(struct node *n, struct errmsg *errmsg)
     uint32_t pages = 0;
     enum err e;
     users_close(n);
-    do { /* Record offsets, because the buffer may be reallocated. */
+    /* Reading a page may reallocate the buffer, so the pages are indexed only after the last one. */
+    do {
         e = read_page(n, after, errmsg);
         struct bytes page = bytes_of(u->pages.data + starts[pages], u->pages.size - starts[pages]);
         after = e == ERR_OK ? decode_string(view_get(page, "next")) : (struct bytes){0};
@@ -179,11 +186,15 @@ static bool has_name(const struct known_user *known, struct bytes name)
     return !known->is_rotated && bytes_equal(known->user.name, name);
 }
 
+/* Makes users_check_health() report the credential for the next hour. */
 static void extend_warning(const struct node *n, struct known_user *known)
 {
     known->warn_until_us = node_now(n) + (uint64_t)HOUR_MS * 1000;
 }
 
+/* Looks up a user, reloading the cache if necessary. The use of a rotated token raises a warning.
+ * Errors: DENIED, BUSY (the user is unknown, but this node may be behind), or see
+ * machines_query(). */
 static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
                           struct user *out, struct errmsg *errmsg)
 {
@@ -308,6 +319,7 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
     return user_authorize(&subject, q, errmsg);
 }
 
+/* Implements users_reauthorize(). For is_applying, see struct user. restricted_name may be NULL. */
 static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
                             const struct machine_request *q, struct bytes *restricted_name,
                             struct errmsg *errmsg)
@@ -357,6 +369,8 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
                                             .name = decode_string(view_at(command->payload, 0)),
                                             .args = view_at(command->payload, 1)};
     enum err e = reauthorize(n, command->user, true, &request, NULL, errmsg);
+    /* ERR_IO is a failure of this node, and not an outcome. Any other error becomes the replicated
+     * outcome of the command, so it gets one fixed message. */
     if (e == ERR_OK || e == ERR_IO) {
         return e;
     }

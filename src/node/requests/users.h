@@ -21,15 +21,16 @@ struct user_audit {
 };
 
 struct users {
-    bool is_current;
+    bool is_current;     /* The cache matches the state machine. */
     uint64_t generation; /* Incremented on each invalidation. */
     struct buffer pages; /* Query results that back the entries in all. */
     struct known_user *all;
     uint32_t count;
-    struct user_audit others_audit; /* shared by the clients that are not in `all` */
-    struct log_limit refused_credentials;
+    struct user_audit others_audit;       /* shared by the clients that are not in `all` */
+    struct log_limit refused_credentials; /* limits the log lines about such credentials */
 };
 
+/* Empties the cache, but keeps its generation. The next lookup reloads it. */
 void users_close(struct node *n);
 /* Reports the expiring credentials that clients have used since the users last changed. */
 void users_check_health(struct node *n, struct problems *out);
