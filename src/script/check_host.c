@@ -5,7 +5,7 @@
 #include "script/hooks/invariants.h"
 #include "script/tasks/invariants.h"
 
-/* Returns the number of the app's tasks. */
+/* Checks an app, and returns the number of its tasks. */
 static uint32_t check_app(struct app *app)
 {
     tasks_check_app(app);
@@ -13,7 +13,8 @@ static uint32_t check_app(struct app *app)
     return app->tasks_count;
 }
 
-/* Returns the approximate number of objects that it has visited. */
+/* Checks the host and all of its apps. Returns the approximate number of objects that were
+ * visited. */
 static uint64_t check_host(const struct script_host *host)
 {
     uint64_t count = host->requests.count + (host->feed.hi - host->feed.lo);
@@ -45,6 +46,7 @@ static uint64_t check_host(const struct script_host *host)
 void script_host_check(struct script_host *host)
 {
     enum { OBJECTS_PER_RUN = 40 };
+    /* A check is followed by enough unchecked runs to keep the average cost at OBJECTS_PER_RUN. */
     if (host->runs >= host->next_checked_run) {
         host->next_checked_run = host->runs + check_host(host) / OBJECTS_PER_RUN;
     }

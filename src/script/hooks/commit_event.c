@@ -113,6 +113,7 @@ static void set_u64(const struct builder *b, enum field field, uint64_t value)
     }
 }
 
+/* Omits the field if the value is empty. */
 static void set_bytes(const struct builder *b, enum field field, struct bytes value)
 {
     if (value.size > 0 && begin_field(b, field)) {
@@ -153,7 +154,8 @@ static char *put_digits(char *end, uint64_t value)
 /* Sets the ID to "TERM-INDEX". Avoids printf, which would add about 10% to the cost of a call. */
 static void set_id(const struct builder *b, const struct feed_item *item)
 {
-    char text[2 * 20 + 1];
+    enum { U64_DIGITS_MAX = 20 };
+    char text[2 * U64_DIGITS_MAX + 1];
     char *end = text + sizeof text;
     char *at = put_digits(end, item->first);
     *--at = '-';
@@ -161,13 +163,14 @@ static void set_id(const struct builder *b, const struct feed_item *item)
     set_bytes(b, FIELD_ID, bytes_of(at, (size_t)(end - at)));
 }
 
+/* Sets user, cmd and args from a command, which is encoded as [name, arguments]. */
 static void set_command(const struct builder *b, const struct entry *entry)
 {
     struct entry_origin origin;
     struct reader r = reader_of(entry_command(entry->payload, &origin));
     set_bytes(b, FIELD_USER, origin.user);
     uint32_t count = read_array(&r);
-    struct reader name = r;
+    struct reader name = r; /* The name is read a second time, as a string. */
     if (count > 0) {
         set_decoded(b, FIELD_CMD, read_raw(&r));
     }
@@ -177,8 +180,9 @@ static void set_command(const struct builder *b, const struct entry *entry)
     const bool has_map = count > 1 && reader_peek(&r) == WIRE_MAP;
     const bool is_wake = bytes_is(read_str_or_bin(&name, SIZE_MAX), "wake");
     if (bytes_is(entry->machine, "kv") && (is_wake || !has_map)) {
-        /* The command "wake" needs no arguments, and does not validate any that a client sends. A
-         * hook that uses ev.args.key would pass its tests, and then be stuck in production. */
+        /* The arguments of a kv command are always presented as a table. A client can send "wake"
+         * with any arguments, because that command does not validate them. A hook that uses
+         * ev.args.key would otherwise pass its tests, and then be stuck in production. */
         begin_field(b, FIELD_ARGS);
         lua_newtable(b->L);
         lua_rawset(b->L, -3);

@@ -42,9 +42,11 @@ static bool matches_any(const struct commit_filter *filters, uint32_t count, str
     const struct command_names names = read_names(encoded);
     const bool is_renewal = bytes_is(names.command, "lease_keep") && bytes_is(names.machine, "kv");
     for (uint32_t i = 0; i < count; i++) {
+        if (is_renewal && filters[i].command[0] == 0) {
+            continue; /* A filter must ask for renewals by name. */
+        }
         if (matches_name(filters[i].machine, names.machine) &&
-            matches_name(filters[i].command, names.command) &&
-            (!is_renewal || filters[i].command[0] != 0)) {
+            matches_name(filters[i].command, names.command)) {
             return true;
         }
     }

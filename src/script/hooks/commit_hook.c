@@ -54,8 +54,9 @@ bool commit_hook_is_batch(const struct hook *hook)
     return !hook->commits.is_gap_called && hook->commits.called.last != hook->commits.called.first;
 }
 
-/* Pushes a list of this entry and those at hand after it, and extends hook->commits.called over them.
- * Stack: [-0, +1]. Raises: out of memory. */
+/* Pushes a list of this entry and the following ones that are in memory. Updates the hook's
+ * batch_limit, and extends hook->commits.called over the list. Stack: [-0, +1]. Raises: out of
+ * memory. */
 static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
 {
     enum { BATCH_BYTES_MAX = 256 << 10 }; /* A larger entry forms its own batch. */
@@ -90,7 +91,8 @@ static void push_gap(lua_State *L, const struct feed_item *gap)
     lua_setfield(L, -2, "to");
 }
 
-/* A hook that triggers itself waits for each commit, so the rate of its writes would not reveal it. */
+/* Reports how long the hook has been writing without becoming idle, to detect a hook that triggers
+ * itself. Such a hook waits for each commit, so the rate of its writes would not reveal it. */
 static void on_write(const struct task *call)
 {
     struct hook *hook = call->owner;
@@ -120,6 +122,7 @@ static int start_call(lua_State *L)
     } else if (hook->commits.batch_max != 0) {
         push_batch(L, hook, *item);
         if (commit_hook_is_batch(hook)) {
+            /* The hook, which is below the function, keeps the list for end_batch(). */
             lua_pushvalue(L, -1);
             lua_setiuservalue(L, -4, HOOK_UV_BATCH);
         }
@@ -136,7 +139,8 @@ static int start_call(lua_State *L)
 void commit_hook_dispatch(struct hook *hook)
 {
     struct feed_item item;
-    /* The position of a durable hook is about to be saved for the last time. */
+    /* During a shutdown, the position of a durable hook is saved for the last time. The hook starts
+     * no more calls, because the next process would repeat them. */
     const bool is_stopping = hook->commits.is_durable && hook->app->host->shutting_down;
     if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
         return;
@@ -153,6 +157,7 @@ void commit_hook_dispatch(struct hook *hook)
     hook->commits.called = (struct commit_range){.first = item.first, .last = item.last};
     hook->commits.is_gap_called = item.is_gap;
     if (item.is_gap && !hook->commits.handles_gaps) {
+        /* There is no function to call, and hook_note_item() has recorded the loss. */
         commit_hook_advance(hook);
         hook_wake(hook);
         return;
@@ -178,22 +183,25 @@ void commit_hook_push_map_errors(lua_State *L)
 
 struct batch_end {
     const struct task *call;
-    bool is_handled;
+    bool is_handled; /* the result of the call counts for all entries of the batch */
 };
 
-/* Releases the batch, and accepts an error that a map over it has returned. Runs under app_protect(). */
+/* Releases the list that the call has received. Sets is_handled if the call has returned the very
+ * error that mk.task.map returned for that list. Runs under app_protect(). */
 static int end_batch(lua_State *L)
 {
+    enum { HOOK_AT = 2, MAP_ERRORS_AT = 3 };
     struct batch_end *end = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
     hook_push(L, end->call->owner);
     commit_hook_push_map_errors(L);
-    lua_getiuservalue(L, 2, HOOK_UV_BATCH);
+    lua_getiuservalue(L, HOOK_AT, HOOK_UV_BATCH);
     lua_pushnil(L);
-    lua_setiuservalue(L, 2, HOOK_UV_BATCH);
-    lua_rawget(L, 3);
+    lua_setiuservalue(L, HOOK_AT, HOOK_UV_BATCH);
+    lua_rawget(L, MAP_ERRORS_AT); /* Replaces the list with its error, or nil. */
     if (!end->is_handled && lua_checkstack(end->call->L, 1)) {
-        lua_pushvalue(end->call->L, 2); /* The results of a hook call remain on its thread. */
+        /* The results of a hook call remain on its thread, and the error is the second. */
+        lua_pushvalue(end->call->L, 2);
         lua_xmove(end->call->L, L, 1);
         end->is_handled = lua_rawequal(L, -1, -2);
     }
@@ -205,9 +213,9 @@ bool commit_hook_end_batch(struct hook *hook, const struct task *call)
     if (!commit_hook_is_batch(hook)) {
         return true;
     }
-    struct batch_end end = {.call = call,
-                            .is_handled =
-                                call->outcome != TASK_RETURNED || call->ending.tolerated == ERR_OK};
+    const bool has_returned_conflict =
+        call->outcome == TASK_RETURNED && call->ending.tolerated != ERR_OK;
+    struct batch_end end = {.call = call, .is_handled = !has_returned_conflict};
     app_protect(hook->app, end_batch, &end);
     if (!end.is_handled) {
         hook->commits.single_until = hook->commits.called.last;

@@ -66,13 +66,16 @@ void commit_hook_release(struct hook *hook);
 void commit_hook_dispatch(struct hook *hook);
 /* Returns true if the latest call was for several entries. */
 bool commit_hook_is_batch(const struct hook *hook);
-/* Returns false if a call has returned conflict or exists for several entries, of which it may have
- * handled only the first. They are then delivered one at a time. Call this once for each finished call. */
+/* Must be called once for each finished call. Returns false if a call for several entries has
+ * returned the error `conflict` or `exists`. That counts as a success for one entry, but the call
+ * may not have reached the others, so the entries are delivered again one at a time. */
 bool commit_hook_end_batch(struct hook *hook, const struct task *call);
-/* Pushes a weak table with the error that mk.task.map has last returned for each list. Unlike other errors,
- * such an error speaks for the whole list. Stack: [-0, +1]. Raises: out of memory. */
+/* Pushes a weak table with the error that mk.task.map has last returned for each list. A call that
+ * returns such an error has not stopped at one entry, so commit_hook_end_batch() accepts it. Stack:
+ * [-0, +1]. Raises: out of memory. */
 void commit_hook_push_map_errors(lua_State *L);
-/* Moves the cursor past the entries or gap in `called`. */
+/* Moves the cursor past the entries or gap in `called`, and reports the delivery to the
+ * observer. */
 void commit_hook_advance(struct hook *hook);
 /* Returns the number of applied entries that the cursor has yet to pass. */
 uint64_t commit_hook_lag(const struct hook *hook);

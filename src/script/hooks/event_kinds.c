@@ -66,7 +66,7 @@ enum event_state event_state_of(const char *name)
     while (kind->name != NULL && strcmp(kind->name, name) != 0) {
         kind++;
     }
-    return kind->state;
+    return kind->state; /* The terminator has STATE_NONE. */
 }
 
 enum event_group event_group_of(const char *name)

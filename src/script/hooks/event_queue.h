@@ -21,7 +21,7 @@ void queued_event_release(struct queued_event *queued);
 struct event_queue {
     struct queued_event **ring;
     uint32_t capacity; /* power of two, or 0 */
-    uint32_t head;
+    uint32_t head;     /* index of the oldest event, modulo the capacity */
     uint32_t count;
     size_t bytes; /* total size of the events' fields */
 };

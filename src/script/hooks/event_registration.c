@@ -37,6 +37,7 @@ static uint64_t hash_text(lua_State *L, const struct hook *hook)
     lua_getinfo(L, ">S", &function);
     const struct task_location *origin = &hook->origin;
     const uint64_t hash = hash_lines(hook->app, origin->file, origin->line, origin->line, 0);
+    /* Lua prefixes the name of a source file with "@". */
     const char *path = function.source[0] == '@' ? function.source + 1 : function.source;
     return hash_lines(hook->app, path, function.linedefined, function.lastlinedefined, hash);
 }
@@ -67,6 +68,7 @@ void event_hook_inherit_queue(struct hook *hook, struct hook *old)
     hook->events.queue = old->events.queue;
     hook->events.failed = old->events.failed;
     old->events.queue = old->events.failed = (struct event_queue){0};
+    /* An inherited event that was a replay for the old hook is also one for the new hook. */
     for (uint32_t i = 0; i < old->events.replayed.count; i++) {
         struct queued_event *queued = event_queue_at(&old->events.replayed, i);
         if (event_queue_contains(&hook->events.queue, queued) ||
@@ -81,9 +83,10 @@ void event_hook_inherit_queue(struct hook *hook, struct hook *old)
 void hooks_retain_recent(struct script_host *host, struct queued_event *queued)
 {
     const char *name = queued->event->name;
-    bool is_awaited = host->manager != NULL && host->manager->app->state == APP_STARTING &&
-                      strcmp(name, "moonkeeper.history") == 0;
-    if (!is_awaited && strchr(name, '.') != NULL) {
+    const bool is_custom = strchr(name, '.') != NULL;
+    const bool is_awaited = host->manager != NULL && host->manager->app->state == APP_STARTING &&
+                            strcmp(name, "moonkeeper.history") == 0;
+    if (is_custom && !is_awaited) {
         return;
     }
     if (host->recent.count == RECENT_EVENTS_MAX) {
@@ -100,9 +103,9 @@ void event_hook_catch_up(struct hook *hook, uint64_t after_seq)
     }
     for (uint32_t i = 0; i < host->recent.count; i++) {
         struct queued_event *queued = event_queue_at(&host->recent, i);
+        const bool is_superseded = hook->events.group != GROUP_NONE && !queued->is_current;
         if (queued->event->seq > after_seq && hook_wants_event(hook, queued->event) &&
-            (hook->events.group == GROUP_NONE || queued->is_current) &&
-            host_now_us(host) - queued->at_us < CATCH_UP_US) {
+            !is_superseded && host_now_us(host) - queued->at_us < CATCH_UP_US) {
             event_hook_enqueue(hook, queued);
         }
     }
@@ -113,8 +116,9 @@ void event_hook_queue_missed(struct hook *hook, struct queued_event *queued)
     if (event_queue_contains(&hook->events.queue, queued)) {
         return;
     }
-    /* An event on which the predecessor has failed is still news. It returns to the queue, because
-     * a repetition would come after the later events that the other hooks are about to receive. */
+    /* An event on which the predecessor has failed has not been handled yet, so it is not marked as
+     * replayed. It returns to the queue, because a repetition would come after the later events
+     * that the other hooks are about to receive. */
     if (!event_queue_remove(&hook->events.failed, queued)) {
         event_queue_push(&hook->events.replayed, queued);
     }

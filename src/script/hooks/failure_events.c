@@ -44,6 +44,7 @@ void failure_events_on_reply(struct script_host *host, uint64_t request_id, enum
 
 void failure_events_close(struct script_host *host)
 {
+    /* A successful reply discards the event without emitting it. */
     while (host->failure_events != NULL) {
         failure_events_on_reply(host, host->failure_events->request_id, ERR_OK);
     }

@@ -19,9 +19,12 @@ enum {
     /* The delay before a call is repeated doubles from the first value to the second. */
     RETRY_MIN_US = 100000,
     RETRY_MAX_US = 10000000,
+    /* A commit hook is reported when it lags by the first value, or by the second if its next entry
+     * may soon be compacted. A shorter lag is normal, however little log is retained. */
     LAG_MAX_US = 60000000,
-    LAG_MIN_US = 1000000, /* A shorter lag is normal, however little log is retained. */
-    SHOWN_US = 120000000, /* for a problem that no later call can resolve */
+    LAG_MIN_US = 1000000,
+    SHOWN_US = 120000000,     /* Duration of a problem that no later call can resolve. */
+    RETRY_DOUBLINGS_MAX = 16, /* Keeps the shift from overflowing. */
 };
 
 /* Returns the hook that the task works for, or NULL. task may be NULL. */
@@ -69,7 +72,7 @@ void hook_expire_failures(struct hook *hook)
 
 uint64_t hook_retry_delay_us(uint64_t failures)
 {
-    const uint64_t doublings = min_u64(max_u64(failures, 1) - 1, 16);
+    const uint64_t doublings = min_u64(max_u64(failures, 1) - 1, RETRY_DOUBLINGS_MAX);
     return min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
 }
 
@@ -85,6 +88,8 @@ bool hook_is_failing(const struct hook *hook)
     if (hook->failures.count == 0 || hook->state == HOOK_OFF || hook->kind == HOOK_LEAD) {
         return false;
     }
+    /* A hook for a state event fails for as long as it has work left, and a commit hook until it
+     * gets past its entry. Other calls are not repeated, so their failure only ages. */
     if (hook->events.group != GROUP_NONE) {
         return hook->call != NULL || hook->events.queue.count > 0 ||
                states_find_retry(hook) != NULL;
@@ -208,10 +213,11 @@ static void announce_gap(const struct hook *hook, const struct feed_item *gap)
     buffer_close(&fields);
 }
 
+/* Records entries that the hook will never handle, as a problem that only an operator can clear. */
 static void record_loss(const struct hook *hook, struct commit_range lost)
 {
     if (hook->app->kind == SCRIPT_APP_EVAL) {
-        return; /* An operator's experiment maintains nothing. */
+        return; /* The hook of an eval is temporary, so there is nothing to repair. */
     }
     struct script_host *host = hook->app->host;
     struct gap gap = {.lost = lost};
@@ -230,7 +236,8 @@ void hook_note_no_item(struct hook *hook)
     }
 }
 
-void hook_note_item(struct hook *hook, const struct feed_item *item)
+/* Records the time from which the hook's lag counts, and whether its period of writing has ended. */
+static void track_lag(struct hook *hook, const struct feed_item *item)
 {
     struct entry entry;
     if (!item->is_gap && entry_decode(item->entry, &entry) == ERR_OK) {
@@ -238,13 +245,19 @@ void hook_note_item(struct hook *hook, const struct feed_item *item)
     } else if (!hook->commits.is_behind) {
         hook->commits.behind_since_us = estimate_cluster_time_us(hook->app->host);
     }
-    /* The reply to a write can precede its entry, so waiting for an existing entry is not idleness. */
+    /* The reply to a write can arrive before its entry, so even a hook that triggers itself runs
+     * out of entries briefly. It was idle only if this entry was created after that moment. */
     const bool was_idle =
         !hook->commits.is_behind && hook->commits.behind_since_us > hook->commits.idle_since_us;
     if (was_idle || hook->failures.count > 0) {
         hook->commits.writing_since_us = 0;
     }
     hook->commits.is_behind = true;
+}
+
+void hook_note_item(struct hook *hook, const struct feed_item *item)
+{
+    track_lag(hook, item);
     const bool is_repeated_gap =
         hook->commits.is_gap_called && hook->commits.called.last == item->last;
     if (!item->is_gap || is_repeated_gap) {
@@ -273,10 +286,13 @@ static void report_lag(const struct hook *hook, struct problems *out)
     }
 }
 
+/* Returns true if the hook has failed for long enough to be reported. The failure of a batch is not
+ * reported, because the entry that causes it is not known yet. */
 static bool has_kept_failing(const struct hook *hook)
 {
     const struct hook_failures *f = &hook->failures;
-    /* A single failure of a call that is not repeated is only a script_error. */
+    /* If calls are not repeated, only the time between failures counts. A single failure therefore
+     * remains a script_error. */
     const uint64_t until_us = hook_is_repeated(hook) ? host_now_us(hook->app->host) : f->last_us;
     return until_us - f->since_us >= HOOK_ERROR_AFTER_US && !f->is_batch;
 }
@@ -345,7 +361,7 @@ static void report_unreadable(const struct hook *hook, struct problems *out)
     }
 }
 
-/* The hook's line is known only while the hook exists. */
+/* A gap can outlast its hook, in which case the label has no source line. */
 static struct hook_label label_gap(const struct script_host *host, const struct gap *gap)
 {
     const struct hook *hook;
@@ -384,7 +400,8 @@ static void report_unmatched(const struct hook *hook, struct problems *out)
         label.text);
 }
 
-/* The error is not a failure, so the work does not start again while this node leads. */
+/* Reports leader-only work that has returned an error instead of raising it. That is not a failure,
+ * so the work does not start again while this node leads. */
 static void report_returned_error(const struct hook *hook, struct problems *out)
 {
     const struct hook_label label = label_hook(hook);

@@ -14,7 +14,8 @@ struct problems;
 struct script_host;
 struct task;
 
-/* A hook passes this on to its successor in the next version, unless that is an edited state hook. */
+/* A hook passes this on to its successor in the next version, unless the hook is for a state event
+ * and its source has been edited. */
 struct hook_failures {
     uint32_t count;    /* calls that have failed since the last success */
     uint64_t since_us; /* start of the first of them */

@@ -19,6 +19,7 @@ static bool is_subscribed(const struct hook *hook)
     return hook->kind == HOOK_COMMIT && hook->state == HOOK_ON;
 }
 
+/* Moves the cursor past the index. Never moves it back. */
 static void advance(struct feed_cursor *cursor, uint64_t index)
 {
     cursor->next_index = max_u64(cursor->next_index, index + 1);
@@ -113,6 +114,8 @@ void feed_release(struct script_host *host)
     }
 }
 
+/* Finds the next matching entry in the window, and moves the cursor up to it. If there is none,
+ * moves the cursor past all entries that the feed has received. */
 static bool peek_window(struct feed *feed, const struct commit_filter *filter,
                         struct feed_cursor *cursor, struct feed_item *out)
 {
@@ -213,7 +216,9 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
     batch.index = read_u64(&batch.rest);
     batch.end = batch.index + count;
     ASSERT(batch.end > feed->request_from);
-    /* The reply says nothing about the entries before the request, which may still exist. */
+    /* The batch serves every waiting hook whose next entry it covers. A hook that needs an entry
+     * before the request keeps waiting: the reply says nothing about that entry, so the hook would
+     * see a gap where there may be none. */
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         struct feed_cursor *cursor = &hook->commits.cursor;
@@ -228,6 +233,8 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
     send_next_read(host);
 }
 
+/* Finds the next matching entry in the cursor's batch, or the gap before the batch if the log
+ * begins after the cursor. Returns false if the batch is used up. */
 static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *cursor,
                        struct feed_item *out)
 {
@@ -284,6 +291,8 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
         }
         close_batch(&cursor->batch);
     }
+    /* The window is complete for this hook only above both floors. Earlier entries are read from
+     * the log. */
     if (cursor->next_index > max_u64(feed->floor, cursor->floor)) {
         return peek_window(feed, &hook->commits.filter, cursor, out);
     }
@@ -339,10 +348,13 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
     }
     const uint64_t deployed_index = app_newest_version(hook->app)->index;
     if (hook->commits.is_durable && deployed_index != 0) {
+        /* The hook of a deployed app begins after the entry that deployed its version. */
         hook->commits.cursor.next_index = deployed_index + 1;
         hook->commits.cursor.awaits_start = false;
     } else {
-        /* The node applies entries while its local apps are loading. */
+        /* The node applies entries while its local apps are loading, and their hooks must not miss
+         * those. Such a cursor begins at 1, and feed_find_start() raises it to the start of the
+         * node. */
         const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
         hook->commits.cursor.next_index =
             starts_with_node ? 1 : max_u64(feed_next_index(host), floor + 1);

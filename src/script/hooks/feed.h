@@ -53,12 +53,12 @@ struct feed {
     bool has_started; /* the node has caught up */
 
     /* One read at a time is sent to the node. */
-    uint64_t tickets;
-    uint64_t request_id; /* 0 if no read is pending */
-    uint64_t request_from;
+    uint64_t tickets;          /* last value given to a feed_cursor.ticket */
+    uint64_t request_id;       /* 0 if no read is pending */
+    uint64_t request_from;     /* first index that the latest read has asked for */
     struct deadline retry;     /* set after a failed read */
     uint64_t failing_since_us; /* 0 if the last read succeeded */
-    struct errmsg failure;
+    struct errmsg failure;     /* error of the latest failed read */
 
     atomic_bool wanted;            /* see script_host_wants_commits() */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */

@@ -29,7 +29,15 @@
 #include "script/tasks/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"
-enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_ON_GAP, HOOK_UV_BATCH, HOOK_UV_COUNT = 4 };
+
+/* The user values of a hook's userdata. */
+enum {
+    HOOK_UV_FUNCTION = 1,
+    HOOK_UV_PRINCIPAL, /* task.principal of the task that registered it, or nil */
+    HOOK_UV_ON_GAP,    /* the on_gap function of a commit hook, or nil */
+    HOOK_UV_BATCH,     /* the list that the running call has received, if it has several entries */
+    HOOK_UV_COUNT = HOOK_UV_BATCH,
+};
 
 enum hook_state { HOOK_ON, HOOK_OFF };
 enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
@@ -41,8 +49,8 @@ struct hook_spec {
     const char *event;
     const char *name; /* NULL to generate a name */
     lua_Integer priority;
-    bool once;
-    bool replay;
+    bool once;   /* remove the hook after its first successful call */
+    bool replay; /* see struct event_hook */
     enum event_group group;
     uint64_t from_index; /* first commit to deliver; 0 for the next commit */
     struct commit_filter filter;
@@ -98,8 +106,11 @@ struct hook {
 /* Initializes hook support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
 void hooks_open(lua_State *L);
 
-/* Registers the function on top of the stack. Stack: [-1, +1 (hook)]. Raises: out of memory. */
+/* Registers the function on top of the stack, and removes any hook of the app with the same event
+ * and name. Stack: [-1, +1 (hook)]. Raises: out of memory. */
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
+/* Ends the delivery to a hook. hook_dispatch() releases it once its last call has ended. Does
+ * nothing if it has already been removed. */
 void hook_remove(struct hook *hook);
 /* Sets the name, and the task label that contains it. */
 void hook_set_name(struct hook *hook, const char *name);
@@ -116,7 +127,8 @@ bool hook_push(lua_State *L, const struct hook *hook);
 void hooks_activate(struct app *app, struct app *old);
 /* Returns true if the state and the phase of the hook's app let it start a call. */
 bool hook_can_dispatch(const struct hook *hook);
-/* Starts the next call if an event is queued. Frees the hook if it was removed. */
+/* Starts the next call if the hook has work and no call is running. Releases a removed hook
+ * instead. */
 void hook_dispatch(struct hook *hook);
 /* Returns true if the hook's calls are repeated until they succeed. */
 bool hook_is_repeated(const struct hook *hook);
@@ -130,6 +142,7 @@ void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */
 void hook_release(struct hook *hook);
 
+/* Returns the 99th percentile of the last HOOK_DURATIONS call durations, or 0 if there are none. */
 uint64_t hook_p99_us(const struct hook *hook);
 /* Returns the number of events or commits pending for this hook. */
 uint64_t hook_lag(const struct hook *hook);

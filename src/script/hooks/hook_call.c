@@ -24,9 +24,10 @@ bool hook_is_repeated(const struct hook *hook)
 void hook_spawn_call(lua_State *L, struct hook *hook)
 {
     ASSERT(hook->call == NULL);
-    /* The calls of a hook that some work owns pass their errors on to that work. */
-    const bool is_owner = hook_is_repeated(hook) && hook->owner == NULL;
-    struct task_spec spec = {.role = is_owner ? TASK_REPEATED_HOOK : TASK_HOOK,
+    /* A repeated call handles an error in any of its tasks by being repeated. If a task owns the
+     * hook, however, the errors pass to that task. */
+    const bool handles_errors = hook_is_repeated(hook) && hook->owner == NULL;
+    struct task_spec spec = {.role = handles_errors ? TASK_REPEATED_HOOK : TASK_HOOK,
                              .parent = hook->owner,
                              .work_id = hook->work_id,
                              .where = hook->where,
@@ -38,6 +39,7 @@ void hook_spawn_call(lua_State *L, struct hook *hook)
 
 enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
 
+/* Records the outcome of a call, and schedules its repetition or moves on to the next event. */
 static void end_call(struct hook *hook, enum call_outcome outcome)
 {
     if (outcome == CALL_SUCCEEDED) {
@@ -128,6 +130,8 @@ static void report_timeout(const struct hook *hook, const struct task *task)
                     hook->app->errors + 1);
 }
 
+/* Returns true if the call was cut short by a planned stop, such as that of its app, and not by an
+ * error in one of its tasks. */
 static bool was_stopped_by_plan(const struct task *task)
 {
     return task->ending.is_interrupted ||
@@ -165,13 +169,15 @@ void hook_on_call_finished(struct task *task)
     hook->killed += task->outcome == TASK_WAS_KILLED;
     hook->call = NULL;
     deadline_clear(&host->deadlines, &hook->timeout);
+    /* A call that catches its timeout and returns is not reported. If it had returned before the
+     * timeout, however, its children have been canceled. */
     bool timed_out =
         task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || hook->had_returned);
     if (timed_out) {
         report_timeout(hook, task);
     }
     if (hook->kind == HOOK_COMMIT && !commit_hook_end_batch(hook, task)) {
-        hook_wake(hook);
+        hook_wake(hook); /* The entries are delivered again, without counting a failure. */
         return;
     }
     end_call(hook, judge_call(hook, task, timed_out));
@@ -189,9 +195,11 @@ uint64_t hook_p99_us(const struct hook *hook)
     if (count == 0) {
         return 0;
     }
-    /* Collect the slowest 1% in descending order; the last element is the p99. */
+    /* The p99 is the duration of rank ceil(0.99 * count) in ascending order. An insertion sort
+     * collects the durations from the longest down to that one. */
     uint32_t longest[HOOK_DURATIONS / 100 + 1] = {0};
-    size_t kept = count - (count * 99 - 1) / 100;
+    const size_t rank = (count * 99 + 99) / 100;
+    const size_t kept = count - rank + 1;
     for (size_t i = 0; i < count; i++) {
         uint32_t moving_us = hook->durations_us[i];
         for (size_t at = 0; at < kept && moving_us > 0; at++) {

@@ -118,6 +118,7 @@ static void check_current_events(const struct event_queue *current)
         ASSERT(queued->is_current);
         ASSERT(queued->event->seq > previous_seq);
         previous_seq = queued->event->seq;
+        /* An event with a subject describes one member, so several of those can be current. */
         if (queued->event->subject[0] == 0) {
             const uint32_t state = 1u << event_state_of(queued->event->name);
             ASSERT((states & state) == 0);
@@ -188,7 +189,8 @@ static void check_attachment(const struct position *p)
     ASSERT(hook->commits.from_index != 0 || p->next_index <= hook->commits.cursor.next_index);
 }
 
-/* If a hook has handled an entry that its exported position would repeat, the next export is exact. */
+/* If a hook has handled an entry that its exported position would repeat, has_deliveries is set, so
+ * that the next export includes the progress. */
 static void check_export(const struct position *p)
 {
     const struct commit_hook *commits = &p->hook->commits;
