@@ -1,4 +1,4 @@
-/* mk.msgpack. */
+/* mk.msgpack, and the decoders for the records that the node returns. */
 #include <lauxlib.h>
 
 #include "lua/value.h"
@@ -13,7 +13,8 @@ static int msgpack_encode(lua_State *L)
     luaL_checkany(L, 1);
     struct errmsg errmsg = {.text = ""};
     struct buffer *value = value_buffer_push(L);
-    lua_toclose(L, -1); /* The collector does not see the size of the buffer. */
+    /* The collector does not see the size of the buffer, so free it when this call ends. */
+    lua_toclose(L, -1);
     if (value_encode_large(L, 1, thread_app(L)->memory.limit_bytes, value, &errmsg) != ERR_OK) {
         return luaL_error(L, "%s", errmsg.text);
     }
@@ -21,7 +22,8 @@ static int msgpack_encode(lua_State *L)
     return 1;
 }
 
-static int decode_with(lua_State *L, const struct value_limits *limits)
+/* Decodes argument 1 without preemption. Pushes the value, with mk.null for nil, or nil, err. */
+static int decode_at_once(lua_State *L, const struct value_limits *limits)
 {
     size_t size;
     const char *text = luaL_checklstring(L, 1, &size);
@@ -36,8 +38,9 @@ static int decode_with(lua_State *L, const struct value_limits *limits)
     return 1;
 }
 
+/* The state of a call of msgpack.decode(), which can be preempted between steps. */
 struct decoding {
-    struct preempt_steps steps;
+    struct preempt_steps steps; /* must be first; see decode_step() */
     struct value_builder builder;
 };
 
@@ -70,12 +73,12 @@ static int msgpack_decode(lua_State *L)
 
 int api_decode_records(lua_State *L)
 {
-    return decode_with(L, &(struct value_limits){.keeps_values_encoded = true});
+    return decode_at_once(L, &(struct value_limits){.keeps_values_encoded = true});
 }
 
 int api_decode_stored(lua_State *L)
 {
-    return decode_with(L, NULL);
+    return decode_at_once(L, NULL);
 }
 
 int api_msgpack_open(lua_State *L)

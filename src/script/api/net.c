@@ -42,7 +42,7 @@ static int fail_closed(lua_State *L)
     return 2;
 }
 
-/* Converts an optional deadline to microseconds. */
+/* Converts an optional deadline to microseconds. Returns UINT64_MAX if there is none. */
 static uint64_t check_deadline_us(lua_State *L, int index)
 {
     if (lua_isnoneornil(L, index)) {
@@ -100,6 +100,14 @@ static void trace_result(const struct script_socket *s, const char *call, enum e
 
 /* ---- connecting ------------------------------------------------------------------------------ */
 
+/* Returns the time until a deadline, but at least 1. Lua derives deadlines from now_ms(), so the
+ * current time is rounded down in the same way to recover the timeout that the script gave. */
+static uint64_t compute_timeout_us(const struct script_host *host, uint64_t until_us)
+{
+    const uint64_t now_us = host_now_us(host) / US_PER_MS * US_PER_MS;
+    return until_us > now_us ? until_us - now_us : 1;
+}
+
 /* socket_connect(record, owner, host, port, is_datagram, until_ms, lease_ms) -> true | nil, err
  * Sets record.id before it blocks, so that the socket can be closed if the task is canceled. */
 static int core_socket_connect(lua_State *L)
@@ -109,14 +117,14 @@ static int core_socket_connect(lua_State *L)
     luaL_checktype(L, 1, LUA_TTABLE);
     struct task *owner = luaL_checkudata(L, 2, TASK_TYPE);
     uint64_t until_us = check_deadline_us(L, 6), lease_us = check_deadline_us(L, 7);
-    uint64_t now_us = host_now_us(app->host) / US_PER_MS * US_PER_MS;
+    const uint64_t timeout_us = compute_timeout_us(app->host, until_us);
     struct socket_spec spec = {.host = luaL_checkstring(L, 3),
                                .port = (uint16_t)luaL_checkinteger(L, 4),
                                .is_datagram = lua_toboolean(L, 5),
-                               .timeout_us = until_us > now_us ? until_us - now_us : 1};
+                               .timeout_us = timeout_us};
     task_require_waitable(L);
     if (task_has(owner, TRAIT_ACTS_AS_APP)) {
-        owner = NULL;
+        owner = NULL; /* The app owns the socket. */
     } else if (owner->state >= TASK_RELEASING) {
         return report_fail(L, ERR_CANCELED, "the task that created the socket has finished");
     }
@@ -131,15 +139,18 @@ static int core_socket_connect(lua_State *L)
     if (e != ERR_OK) {
         return report_fail(L, e, errmsg.text);
     }
+    /* This is the ID that script_socket_add() will assign. Storing it can raise an error, which
+     * must not happen after request_begin(). */
     lua_pushinteger(L, (lua_Integer)(app->socket_ids + 1));
-    lua_setfield(L, 1, "id"); /* This may raise an error, so it precedes the request. */
+    lua_setfield(L, 1, "id");
     uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         lua_pushnil(L);
         lua_setfield(L, 1, "id");
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    request_add_to_label(app, spec.port == 0 ? "the connection to " : "the DNS lookup of ",
+    const bool is_unix_socket = spec.port == 0;
+    request_add_to_label(app, is_unix_socket ? "the connection to " : "the DNS lookup of ",
                          spec.host, &spec.lookup_label);
     struct script_socket *s = script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
     s->is_datagram = spec.is_datagram;
@@ -200,6 +211,8 @@ static int core_socket_peer_certificate(lua_State *L)
 
 /* ---- transferring data ----------------------------------------------------------------------- */
 
+/* Continues after a wait or a yield. Returns false, so that Lua repeats the call, or raises an
+ * error if the task was canceled. */
 static int on_ready(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -321,12 +334,17 @@ static int core_socket_close(lua_State *L)
 {
     struct script_socket *s = find_socket(L);
     const struct task *task = thread_app(L)->host->current;
-    if (s != NULL && lua_toboolean(L, 2)) {
-        script_socket_abort(s);
-    } else if (s != NULL) {
-        /* A deferred function closes deliberately, unlike a <close> variable of a canceled task. */
-        script_socket_close(s, task == NULL || task->closing || task_must_unwind(task));
+    if (s == NULL) {
+        return 0;
     }
+    if (lua_toboolean(L, 2)) {
+        script_socket_abort(s);
+        return 0;
+    }
+    /* A canceled task closes its <close> variables while it unwinds, possibly in the middle of a
+     * message. A deferred function closes deliberately, so it does not count as interrupted. */
+    const bool is_interrupted = task == NULL || task->closing || task_must_unwind(task);
+    script_socket_close(s, is_interrupted);
     return 0;
 }
 

@@ -1,4 +1,5 @@
-/* moonkeeper.core: node requests, status, clocks and configuration. */
+/* moonkeeper.core: node requests, status, clocks, configuration and the callbacks of a generation.
+ * This file also assembles the module from the bindings of the other files. */
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -28,6 +29,8 @@ static const char on_reload_key;
 static const char on_reconfigure_key;
 static const char on_end_key;
 
+/* ---- requests -------------------------------------------------------------------------------- */
+
 /* Encodes all arguments after the first as an array. Errors: see value_encode(). */
 static enum err write_params(lua_State *L, struct buffer *params, struct errmsg *errmsg)
 {
@@ -42,6 +45,8 @@ static enum err write_params(lua_State *L, struct buffer *params, struct errmsg 
     return ERR_OK;
 }
 
+/* Sends the request that the arguments describe, and waits for the reply. Parameters that are too
+ * large are an expected failure, whereas those that cannot be encoded are a usage error. */
 static int call_method(lua_State *L, bool keeps_values_encoded)
 {
     const char *method = luaL_checkstring(L, 1);
@@ -133,10 +138,11 @@ static int core_observe_lease(lua_State *L)
 {
     const struct script_observer *observer = &thread_app(L)->host->options.observer;
     const char *name = luaL_checkstring(L, 1);
+    const bool is_held = lua_toboolean(L, 2);
     if (observer->lease != NULL) {
-        observer->lease(observer->ctx, name, lua_toboolean(L, 2));
+        observer->lease(observer->ctx, name, is_held);
     }
-    if (observer->run_started != NULL && lua_toboolean(L, 2)) {
+    if (observer->run_started != NULL && is_held) {
         observer->run_started(observer->ctx, luaL_checkstring(L, 3), true,
                               (uint64_t)luaL_checkinteger(L, 4));
     }
@@ -145,6 +151,7 @@ static int core_observe_lease(lua_State *L)
 
 /* ---- status ---------------------------------------------------------------------------------- */
 
+/* Sets a field of the table on top of the stack, unless the text is NULL or empty. */
 static void set_text(lua_State *L, const char *key, const char *value)
 {
     if (value != NULL && value[0] != 0) {
@@ -284,6 +291,8 @@ static int core_running_binary(lua_State *L)
     return 1;
 }
 
+/* ---- clocks ---------------------------------------------------------------------------------- */
+
 /* now_ms() -> monotonic time */
 static int core_now_ms(lua_State *L)
 {
@@ -296,7 +305,9 @@ static int core_clock_error_ms(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
     lua_Integer wall_ms = luaL_checkinteger(L, 1);
+    /* The range leaves room for the subtractions that follow. */
     luaL_argcheck(L, wall_ms > INT64_MIN / 2 && wall_ms < INT64_MAX / 2, 1, "time is out of range");
+    /* Clocks are compared by their origin, which is their reading at monotonic time 0. */
     int64_t origin_ms = wall_ms - (int64_t)(host_now_us(host) / 1000);
     lua_pushinteger(L, majority_clock_error_ms(&host->view.majority_clock, origin_ms));
     return 1;
@@ -325,6 +336,7 @@ static int core_median_wall_ms(lua_State *L)
     if (!host->view.majority_clock.has_median) {
         return core_wall_ms(L);
     }
+    /* median_ms is the reading of the median clock at monotonic time 0. */
     lua_pushinteger(L, host->view.majority_clock.median_ms + (int64_t)(host_now_us(host) / 1000));
     return 1;
 }
@@ -341,6 +353,8 @@ static int core_cluster_time_ms(lua_State *L)
     lua_pushinteger(L, (lua_Integer)((view.cluster_time_us + since_us) / 1000));
     return 1;
 }
+
+/* ---- configuration and declarations ---------------------------------------------------------- */
 
 void api_push_config(lua_State *L, struct bytes config)
 {
@@ -364,6 +378,7 @@ static int core_config(lua_State *L)
 static int core_mark_config_validated(lua_State *L)
 {
     struct app *app = thread_app(L);
+    /* The configuration is valid only if it matches every schema that the app has declared. */
     app->config_valid = (!app->declared || app->config_valid) && lua_toboolean(L, 1);
     app->declared = true;
     return 0;

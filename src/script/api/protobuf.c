@@ -5,7 +5,8 @@
  *   types[TYPE] = list of {name, kind, repeated, type (of a message), values (of an enum)}
  *   chunk_bytes = maximum size of the result of spool:read()
  *
- * TYPE is the name of a message. A format is "protobuf" or "json". */
+ * TYPE is the name of a message. A format is "protobuf" or "json". A spool holds encoded data outside
+ * the Lua heap, and a list is a spool that collects the elements of a repeated field. */
 #include <lauxlib.h>
 
 #include "script/api/api.h"
@@ -21,8 +22,8 @@
 /* A spool userdata. */
 struct lua_spool {
     struct spool spool; /* must be first */
-    const ProtobufCFieldDescriptor
-        *field; /* repeated field stored in this spool; NULL for a message */
+    /* The repeated field whose elements a list holds, or NULL if the spool holds a message. */
+    const ProtobufCFieldDescriptor *field;
     bool is_json;
 };
 
@@ -52,21 +53,25 @@ static struct lua_spool *push_spool(lua_State *L)
     return s;
 }
 
-/* Returns the value on top of the stack, or nil and the error. */
+/* Ends a binding with the value on top of the stack if e is ERR_OK, or else with nil and the
+ * error. */
 static int return_result(lua_State *L, enum err e)
 {
     return e == ERR_OK ? 1 : report_fail(L, e, err_message(e));
 }
 
-/* Calls fn with the first three arguments and an encoder, which is freed even if fn raises. */
+enum { ENCODER_INDEX = 4 };
+
+/* Calls fn with the first three arguments, followed by an encoder at ENCODER_INDEX. The encoder is
+ * freed even if fn raises an error. */
 static int call_with_encoder(lua_State *L, lua_CFunction fn)
 {
     struct protobuf_encoder encoder = {0};
-    lua_settop(L, 3);
+    lua_settop(L, ENCODER_INDEX - 1);
     lua_pushlightuserdata(L, &encoder);
     lua_pushcfunction(L, fn);
     lua_insert(L, 1);
-    int status = lua_pcall(L, 4, LUA_MULTRET, 0);
+    int status = lua_pcall(L, ENCODER_INDEX, LUA_MULTRET, 0);
     protobuf_encoder_close(&encoder);
     return status == LUA_OK ? lua_gettop(L) : lua_error(L);
 }
@@ -81,11 +86,12 @@ static int decode(lua_State *L)
     return return_result(L, protobuf_decode(L, check_type(L, 1), bytes_of(data, size)));
 }
 
+/* The part of encode() that runs under call_with_encoder(). Argument 2 is the descriptor. */
 static int encode_protected(lua_State *L)
 {
-    struct protobuf_encoder *encoder = lua_touserdata(L, 4);
+    struct protobuf_encoder *encoder = lua_touserdata(L, ENCODER_INDEX);
     encoder->is_json = check_is_json(L, 1);
-    lua_settop(L, 3);
+    lua_settop(L, 3); /* The table to encode must be on top. */
     protobuf_encode(L, encoder, lua_touserdata(L, 2));
     if (encoder->spliced_bytes == 0 && encoder->out.size <= SPOOL_SMALL_BYTES) {
         lua_pushlstring(L, (const char *)encoder->out.data, encoder->out.size);
@@ -104,6 +110,7 @@ static int encode_protected(lua_State *L)
 static int encode(lua_State *L)
 {
     luaL_checktype(L, 3, LUA_TTABLE);
+    /* encode_protected() lacks the upvalue DESCRIPTORS, so the type is looked up here. */
     lua_pushlightuserdata(L, (void *)(uintptr_t)check_type(L, 2));
     lua_replace(L, 2);
     return call_with_encoder(L, encode_protected);
@@ -128,7 +135,7 @@ static int new_list(lua_State *L)
     return 1;
 }
 
-/* Returns the list at index 1 and sets the format of the encoder. */
+/* Returns the list at index 1 and prepares the encoder for appending to it. */
 static struct lua_spool *check_list(lua_State *L, struct protobuf_encoder *encoder)
 {
     struct lua_spool *s = luaL_checkudata(L, 1, SPOOL_METATABLE);
@@ -140,7 +147,7 @@ static struct lua_spool *check_list(lua_State *L, struct protobuf_encoder *encod
 
 static int add_protected(lua_State *L)
 {
-    struct protobuf_encoder *encoder = lua_touserdata(L, 4);
+    struct protobuf_encoder *encoder = lua_touserdata(L, ENCODER_INDEX);
     struct lua_spool *s = check_list(L, encoder);
     lua_pushvalue(L, 2);
     protobuf_encode_elements(L, encoder, s->field);
@@ -221,7 +228,7 @@ enum { MODULE = 1, DESCRIPTORS_TABLE, TYPES, METHODS };
 
 static void set_type(lua_State *L, const char *key, const ProtobufCMessageDescriptor *type);
 
-/* Stack: [-0, +1]. */
+/* Pushes the description of a field, and registers the type of a message. Stack: [-0, +1]. */
 static void push_field(lua_State *L, const ProtobufCFieldDescriptor *field)
 {
     static const char *const kinds[] = {
@@ -279,10 +286,9 @@ static void register_service(lua_State *L, const ProtobufCServiceDescriptor *ser
     }
 }
 
-int api_protobuf_open(lua_State *L)
+/* Stack: [-0, +0]. */
+static void register_spool_metatable(lua_State *L)
 {
-    static const luaL_Reg functions[] = {
-        {"decode", decode}, {"encode", encode}, {"list", new_list}, {NULL, NULL}};
     static const luaL_Reg spool_methods[] = {
         {"add", add_elements},    {"add_packed", add_packed}, {"reserve", reserve_spool},
         {"read", read_spool},     {"clear", clear_spool},     {"__len", get_spool_size},
@@ -292,12 +298,22 @@ int api_protobuf_open(lua_State *L)
     luaL_setfuncs(L, spool_methods, 0);
     lua_pushboolean(L, false);
     lua_setfield(L, -2, "__metatable");
-    luaL_newlib(L, spool_methods); /* The metatable must be out of reach, because of __gc. */
+    /* __index is a separate table, because a script that reached the metatable could replace __gc. */
+    luaL_newlib(L, spool_methods);
     lua_setfield(L, -2, "__index");
+    lua_pop(L, 1);
+}
+
+int api_protobuf_open(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"decode", decode}, {"encode", encode}, {"list", new_list}, {NULL, NULL}};
+    register_spool_metatable(L);
     lua_settop(L, 0);
-    while (lua_gettop(L) < METHODS) {
-        lua_newtable(L);
-    }
+    lua_newtable(L); /* MODULE */
+    lua_newtable(L); /* DESCRIPTORS_TABLE */
+    lua_newtable(L); /* TYPES */
+    lua_newtable(L); /* METHODS */
     for (size_t i = 0; protobuf_services[i] != NULL; i++) {
         register_service(L, protobuf_services[i]);
     }
@@ -305,6 +321,6 @@ int api_protobuf_open(lua_State *L)
     lua_setfield(L, MODULE, "types");
     lua_pushinteger(L, SPOOL_SMALL_BYTES);
     lua_setfield(L, MODULE, "chunk_bytes");
-    luaL_setfuncs(L, functions, 1);
+    luaL_setfuncs(L, functions, 1); /* Pops DESCRIPTORS_TABLE, which becomes the upvalue. */
     return 1;
 }

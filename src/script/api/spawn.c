@@ -32,6 +32,7 @@ static struct task *spawn(lua_State *L, enum task_role role, struct task *parent
     return task_spawn(L, &spec, lua_gettop(L) - 1);
 }
 
+/* Like spawn(), but uses the label of the parent and notifies the task observer. Returns 1. */
 static int spawn_under(lua_State *L, enum task_role role, struct task *parent)
 {
     spawn(L, role, parent, inherited_label(parent));
@@ -75,23 +76,28 @@ static int core_spawn_as(lua_State *L)
     return spawn_child(L, role);
 }
 
-/* The calls of a map that have ended form a stack, whose top is in the map's task. Its links are user
- * values, so that the end of a call needs no memory. Runs under app_protect(). */
+/* ---- calls of mk.task.map -------------------------------------------------------------------- */
+
+/* The calls of a map that have ended form a stack. The user value TASK_UV_ENDED_CALL of the map is
+ * its top, and that of a call is the next call, so the end of a call needs no memory. This function
+ * adds a call to the stack, and runs under app_protect(). */
 static int push_ended_call(lua_State *L)
 {
     struct task *call = lua_touserdata(L, 1);
+    enum { MAP = 2, CALL };
     task_push(L, call->parent);
     task_push(L, call);
-    lua_getiuservalue(L, 2, TASK_UV_ENDED_CALL);
-    lua_setiuservalue(L, 3, TASK_UV_ENDED_CALL);
-    lua_setiuservalue(L, 2, TASK_UV_ENDED_CALL);
+    lua_getiuservalue(L, MAP, TASK_UV_ENDED_CALL);
+    lua_setiuservalue(L, CALL, TASK_UV_ENDED_CALL); /* call.next = map.top */
+    lua_setiuservalue(L, MAP, TASK_UV_ENDED_CALL);  /* map.top = call */
     return 0;
 }
 
 static void on_map_call_end(struct task *call)
 {
     struct task *map = call->parent;
-    /* A map that was killed can end before its calls, and a failed map starts no more calls. */
+    /* A map that was killed can end before its calls, whose parent then differs from their owner. A
+     * map that has left its function starts no more calls, and needs no notice. */
     if (map == call->owner && map->ending.phase == TASK_IN_FUNCTION) {
         app_protect(call->app, push_ended_call, call);
         task_wake(map, WAKE_CALL);
@@ -108,22 +114,26 @@ static int core_spawn_map_call(lua_State *L)
     return 1;
 }
 
+/* Pops a call from the stack of push_ended_call() and returns it. Waits while the stack is
+ * empty. */
 static int take_ended_call(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     struct task *map = task_require_waitable(L);
+    enum { MAP = 1, CALL };
     lua_settop(L, 0);
     task_push(L, map);
-    if (lua_getiuservalue(L, 1, TASK_UV_ENDED_CALL) == LUA_TNIL) {
+    if (lua_getiuservalue(L, MAP, TASK_UV_ENDED_CALL) == LUA_TNIL) {
         return task_wait(L, UINT64_MAX, take_ended_call, 0);
     }
-    lua_getiuservalue(L, 2, TASK_UV_ENDED_CALL);
-    lua_setiuservalue(L, 1, TASK_UV_ENDED_CALL);
+    lua_getiuservalue(L, CALL, TASK_UV_ENDED_CALL);
+    lua_setiuservalue(L, MAP, TASK_UV_ENDED_CALL); /* map.top = call.next */
     lua_pushnil(L);
-    lua_setiuservalue(L, 2, TASK_UV_ENDED_CALL);
-    /* The next call takes the place of this one, so it has waited only if this one has. */
-    const struct task *call = lua_touserdata(L, 2);
+    lua_setiuservalue(L, CALL, TASK_UV_ENDED_CALL); /* call.next = nil */
+    /* A task loses these two flags when it waits, and its children inherit them. The next call takes
+     * the place of this one, so it must count as having waited only if this one has. */
+    const struct task *call = lua_touserdata(L, CALL);
     map->is_declaring = call->is_declaring;
     map->starts_with_node = call->starts_with_node;
     return 1;
@@ -135,13 +145,16 @@ static int core_next_map_call(lua_State *L)
     return take_ended_call(L, LUA_OK, 0);
 }
 
+/* ---- tasks of exclusive work ----------------------------------------------------------------- */
+
 /* spawn_service(fn, ...) -> Task. Spawns a lasting task of the library, which belongs to the enclosing
  * exclusive work or else to the app. It keeps no call open. */
 static int core_spawn_service(lua_State *L)
 {
     struct task *work = exclusive_find_work(thread_app(L)->host->current);
     if (work == NULL) {
-        spawn(L, TASK_WORK, NULL, inherited_label(NULL))->work_id = 0;
+        struct task *service = spawn(L, TASK_WORK, NULL, inherited_label(NULL));
+        service->work_id = 0; /* It belongs to the app, whatever work its creator has served. */
     } else {
         spawn(L, TASK_HELPER, work, inherited_label(work));
     }
@@ -182,6 +195,9 @@ static int core_set_work_id(lua_State *L)
     return 0;
 }
 
+/* ---- callbacks and timers -------------------------------------------------------------------- */
+
+/* Spawns a child whose label is argument 1, and traces it as the call of a callback. */
 static int spawn_callback(lua_State *L, enum task_role role)
 {
     char where[TASK_WHERE_MAX];
@@ -206,7 +222,7 @@ static int core_spawn_supervised(lua_State *L)
     return spawn_callback(L, TASK_SUPERVISED);
 }
 
-static int spawn_in_scope(lua_State *L, enum task_role role)
+static int spawn_under_timer_owner(lua_State *L, enum task_role role)
 {
     struct task *parent = task_find_enclosing(api_spawn_parent(L), TRAIT_OWNS_TIMERS);
     spawn(L, role, parent, inherited_label(parent));
@@ -217,7 +233,7 @@ static int spawn_in_scope(lua_State *L, enum task_role role)
  * the current task's timers. */
 static int core_spawn_fixture(lua_State *L)
 {
-    return spawn_in_scope(L, TASK_FIXTURE);
+    return spawn_under_timer_owner(L, TASK_FIXTURE);
 }
 
 /* spawn_timer(fn, repeats) -> Task. Like spawn_fixture, for the task behind an mk.timer. */
@@ -225,11 +241,14 @@ static int core_spawn_timer(lua_State *L)
 {
     const bool repeats = lua_toboolean(L, 2);
     lua_settop(L, 1);
-    return spawn_in_scope(L, repeats ? TASK_REPEATING_TIMER : TASK_TIMER);
+    return spawn_under_timer_owner(L, repeats ? TASK_REPEATING_TIMER : TASK_TIMER);
 }
 
-/* Like spawn(), for a daemon, which has no parent. */
-static struct task *spawn_lasting(lua_State *L, enum task_role role, const struct task *creator)
+/* ---- daemons --------------------------------------------------------------------------------- */
+
+/* Like spawn(), for a daemon, which has no parent. It has the permissions of its creator, or those
+ * of the script if creator is NULL. */
+static struct task *spawn_daemon(lua_State *L, enum task_role role, const struct task *creator)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     const struct task_spec spec = {.role = role,
@@ -243,14 +262,14 @@ static struct task *spawn_lasting(lua_State *L, enum task_role role, const struc
  * stops. During a reload, it does not start until the new generation is active. */
 static int core_spawn_daemon(lua_State *L)
 {
-    spawn_lasting(L, TASK_HELPER, thread_app(L)->host->current);
+    spawn_daemon(L, TASK_HELPER, thread_app(L)->host->current);
     return 1;
 }
 
 /* spawn_daemon_work(fn, ...) -> Task. Like spawn_daemon, for a task of the script. */
 static int core_spawn_daemon_work(lua_State *L)
 {
-    struct task *task = spawn_lasting(L, TASK_WORK, thread_app(L)->host->current);
+    struct task *task = spawn_daemon(L, TASK_WORK, thread_app(L)->host->current);
     if (task->app->daemons_canceled) { /* Otherwise, the app would never finish stopping. */
         task_cancel(task, ERR_CANCELED, "the app is being unloaded", task_unwind_deadline(task));
     }
@@ -261,7 +280,7 @@ static int core_spawn_daemon_work(lua_State *L)
  * Intended for tasks that look after a process or lease that the caller is already using. */
 static int core_start_daemon(lua_State *L)
 {
-    task_unhold(spawn_lasting(L, TASK_HELPER, thread_app(L)->host->current));
+    task_unhold(spawn_daemon(L, TASK_HELPER, thread_app(L)->host->current));
     return 1;
 }
 
@@ -272,7 +291,7 @@ static int core_spawn_reader(lua_State *L)
     if (api_spawn_parent(L) != NULL) {
         return spawn_child(L, TASK_READER);
     }
-    task_unhold(spawn_lasting(L, TASK_READER, thread_app(L)->host->current));
+    task_unhold(spawn_daemon(L, TASK_READER, thread_app(L)->host->current));
     api_task_observer_on_spawn(L);
     return 1;
 }
@@ -281,14 +300,14 @@ static int core_spawn_reader(lua_State *L)
  * permissions. Intended for library tasks that serve several users. */
 static int core_spawn_shared(lua_State *L)
 {
-    spawn_lasting(L, TASK_HELPER, NULL);
+    spawn_daemon(L, TASK_HELPER, NULL);
     return 1;
 }
 
 /* start_shared(fn, ...) -> Task. Like spawn_shared, but the task starts even during a reload. */
 static int core_start_shared(lua_State *L)
 {
-    task_unhold(spawn_lasting(L, TASK_HELPER, NULL));
+    task_unhold(spawn_daemon(L, TASK_HELPER, NULL));
     return 1;
 }
 

@@ -28,7 +28,7 @@ uint64_t api_opt_deadline_us(lua_State *L, int index)
     if (!is_number) {
         report_usage_error(L, lua_pushfstring(L, "duration in ms must be a number, got %s",
                                               luaL_typename(L, index)));
-    } else if (!(ms >= 0)) {
+    } else if (!(ms >= 0)) { /* This also rejects NaN. */
         report_usage_error(L, "duration must not be negative");
     }
     uint64_t now_us = host_now_us(thread_app(L)->host);
@@ -75,7 +75,7 @@ static int on_woken(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    task_wake_reason(L);
+    task_check_canceled(L);
     return 0;
 }
 
@@ -119,6 +119,7 @@ static int core_checkpoint(lua_State *L)
 {
     struct task *task = task_require_waitable(L);
     struct script_host *host = task->app->host;
+    /* The extra microsecond lets simulated time advance even if no CPU time has been measured. */
     uint64_t used_us = host->options.preempt == NULL ? preempt_used_us(task) + 1 : 0;
     return task_wait(L, host_now_us(host) + used_us, on_woken, 0);
 }
@@ -136,7 +137,7 @@ static int on_unparked(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    static const char *const names[] = {"none", "woken", "timeout", "canceled"};
+    static const char *const names[] = {"none", "woken", "timeout", "canceled"}; /* task_wake */
     lua_pushstring(L, names[thread_app(L)->host->current->wake]);
     return 1;
 }
@@ -173,6 +174,8 @@ static int core_check(lua_State *L)
     task_check_canceled(L);
     return 0;
 }
+
+/* ---- limits on CPU time and memory ----------------------------------------------------------- */
 
 /* reset_budget(): like check(), but yields if the task has run for a whole time slice. Queue
  * consumers call this so that draining a backlog neither blocks the app nor exceeds the budget. */
@@ -223,10 +226,10 @@ static int core_release_heap(lua_State *L)
 static int core_call_atomic(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
-    bool outer = task->no_preempt;
+    const bool was_atomic = task->no_preempt;
     task->no_preempt = true;
     int status = lua_pcall(L, lua_gettop(L) - 1, LUA_MULTRET, 0);
-    task->no_preempt = outer;
+    task->no_preempt = was_atomic;
     return status == LUA_OK ? lua_gettop(L) : lua_error(L);
 }
 
@@ -241,6 +244,7 @@ static int core_watch_exit(lua_State *L)
         lua_pushnil(L);
         return 1;
     }
+    /* The entry in this table keeps the task alive until next_exit() has returned it. */
     lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     task_push(L, task);
     lua_pushvalue(L, -1);
@@ -264,7 +268,7 @@ static int wait_next_exit(lua_State *L, int status, lua_KContext ctx)
     lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     lua_rawgetp(L, -1, task);
     lua_pushnil(L);
-    lua_rawsetp(L, -3, task);
+    lua_rawsetp(L, -3, task); /* Removes the entry of watch_exit(), and leaves the task on top. */
     TAILQ_REMOVE(&app->exited_tasks, task, exit_link);
     task->exit_watched = false;
     task->exit_queued = false;
@@ -280,14 +284,14 @@ static int core_next_exit(lua_State *L)
 
 /* ---- Task ------------------------------------------------------------------------------------ */
 
-/* Pushes the results or error of the finished task at stack index 1. */
+/* Pushes the results of the finished task at index 1, or nil and its error. Returns their count. */
 static int push_outcome(lua_State *L, struct task *task)
 {
     lua_getiuservalue(L, 1, TASK_UV_RESULT);
     if (task->outcome != TASK_RETURNED) {
         lua_pushnil(L);
         lua_insert(L, -2);
-        if (lua_isnil(L, -1)) {
+        if (lua_isnil(L, -1)) { /* No error value was stored, as after a kill. */
             lua_pop(L, 1);
             report_push(L, ERR_CANCELED, task->kill_reason);
         }
@@ -296,7 +300,7 @@ static int push_outcome(lua_State *L, struct task *task)
     if (!lua_istable(L, -1)) {
         return 0;
     }
-    int table = lua_gettop(L);
+    int table = lua_gettop(L); /* The results are stored in the format of table.pack(). */
     lua_getfield(L, table, "n");
     int count = (int)lua_tointeger(L, -1);
     luaL_checkstack(L, count, "results");
@@ -355,13 +359,50 @@ static int task_wait_method(lua_State *L)
     return core_wait_task(L);
 }
 
+/* Task:cancel(reason?) */
+static int task_cancel_method(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    task_cancel(task, ERR_CANCELED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
+    return 0;
+}
+
+/* The metamethod __close, whose second argument is an error and not a reason. */
+static int task_close(lua_State *L)
+{
+    lua_settop(L, 1);
+    lua_pushliteral(L, "the task was closed");
+    return task_cancel_method(L);
+}
+
+/* Task:is_done() -> boolean */
+static int task_done(lua_State *L)
+{
+    lua_pushboolean(L, check_task(L, 1)->state == TASK_ENDED);
+    return 1;
+}
+
+static int task_tostring(lua_State *L)
+{
+    static const char *const states[] = {[TASK_READY] = "ready",
+                                         [TASK_RUNNING] = "running",
+                                         [TASK_WAITING] = "waiting",
+                                         [TASK_RELEASING] = "ending",
+                                         [TASK_ENDED] = "ended"};
+    struct task *task = check_task(L, 1);
+    lua_pushfstring(L, "task %I (%s): %s", (LUAI_UACINT)task->id, states[task->state], task->where);
+    return 1;
+}
+
+/* ---- the state and outcome of a task --------------------------------------------------------- */
+
 /* is_awaited_by(task, joins_only?) -> true if the task is the current one, or waits for it without a time
  * limit. With joins_only, it does not count if the task is waiting for its children. */
 static int core_is_awaited_by(lua_State *L)
 {
     const struct task *task = check_task(L, 1);
-    const bool counts = !lua_toboolean(L, 2) || task->ending.awaited == AWAITS_NOTHING;
-    lua_pushboolean(L, counts && task_is_waiting_for(task, task_require_waitable(L)));
+    const bool is_ignored = lua_toboolean(L, 2) && task->ending.awaited != AWAITS_NOTHING;
+    lua_pushboolean(L, !is_ignored && task_is_waiting_for(task, task_require_waitable(L)));
     return 1;
 }
 
@@ -449,6 +490,8 @@ static int core_note_unfinished(lua_State *L)
     return 0;
 }
 
+/* ---- errors and their locations -------------------------------------------------------------- */
+
 /* explain_timeout(task, text) -> the text, followed by the task or timer that keeps a call within the
  * task open, if there is one */
 static int core_explain_timeout(lua_State *L)
@@ -493,22 +536,9 @@ static int core_usage_error(lua_State *L)
     return report_usage_error(L, luaL_checkstring(L, 1));
 }
 
-/* Task:cancel(reason?) */
-static int task_cancel_method(lua_State *L)
-{
-    struct task *task = check_task(L, 1);
-    task_cancel(task, ERR_CANCELED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
-    return 0;
-}
+/* ---- grace periods, expiry and stalls -------------------------------------------------------- */
 
-/* The metamethod __close, whose second argument is an error and not a reason. */
-static int task_close(lua_State *L)
-{
-    lua_settop(L, 1);
-    lua_pushliteral(L, "the task was closed");
-    return task_cancel_method(L);
-}
-
+/* Also extends the grace period of the app, so that a reload or a shutdown waits long enough. */
 static void extend_grace(struct task *task, uint64_t grace_us)
 {
     task->grace_us = max_u64(task->grace_us, grace_us);
@@ -522,8 +552,7 @@ static int core_extend_grace(lua_State *L)
     enum { GRACE_MS_MAX = INT32_MAX }; /* prevents an overflow of the deadline */
     lua_Integer grace_ms = luaL_checkinteger(L, 1);
     luaL_argcheck(L, grace_ms >= 0, 1, "must not be negative");
-    task_require_waitable(L);
-    extend_grace(thread_app(L)->host->current, min_u64((uint64_t)grace_ms, GRACE_MS_MAX) * 1000);
+    extend_grace(task_require_waitable(L), min_u64((uint64_t)grace_ms, GRACE_MS_MAX) * 1000);
     return 0;
 }
 
@@ -536,6 +565,7 @@ static int core_set_expiry(lua_State *L)
     lua_Integer at_ms = luaL_checkinteger(L, 2);
     uint64_t grace_us = min_u64((uint64_t)luaL_optinteger(L, 3, 0), UINT32_MAX) * 1000;
     if (task->state != TASK_ENDED) {
+        /* An expiry of 0 would mean that there is none, so the earliest one is 1. */
         task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
         extend_grace(task, grace_us);
         task->cancels_at_expiry = lua_toboolean(L, 4);
@@ -591,25 +621,6 @@ static int core_stall_ms(lua_State *L)
     lua_pushinteger(L, (lua_Integer)(stalls_total_us(stalls) / 1000));
     lua_pushinteger(L, (lua_Integer)(stalls->timeouts_us / 1000));
     return 2;
-}
-
-/* Task:is_done() -> boolean */
-static int task_done(lua_State *L)
-{
-    lua_pushboolean(L, check_task(L, 1)->state == TASK_ENDED);
-    return 1;
-}
-
-static int task_tostring(lua_State *L)
-{
-    static const char *const states[] = {[TASK_READY] = "ready",
-                                         [TASK_RUNNING] = "running",
-                                         [TASK_WAITING] = "waiting",
-                                         [TASK_RELEASING] = "ending",
-                                         [TASK_ENDED] = "ended"};
-    struct task *task = check_task(L, 1);
-    lua_pushfstring(L, "task %I (%s): %s", (LUAI_UACINT)task->id, states[task->state], task->where);
-    return 1;
 }
 
 /* ---- scopes and deferred functions ----------------------------------------------------------- */
@@ -685,7 +696,8 @@ static int core_defer(lua_State *L)
     }
     if (lua_getiuservalue(L, -1, TASK_UV_DEFERRED) != LUA_TTABLE) {
         lua_pop(L, 1);
-        lua_createtable(L, 1, 1); /* Setting TASK_DEFERRED_RUNNING must not allocate memory. */
+        /* TASK_DEFERRED_RUNNING gets its entry now, so that setting it later needs no memory. */
+        lua_createtable(L, 1, 1);
         lua_pushboolean(L, false);
         lua_rawseti(L, -2, TASK_DEFERRED_RUNNING);
         lua_pushvalue(L, -1);
@@ -693,7 +705,9 @@ static int core_defer(lua_State *L)
     }
     lua_pushvalue(L, 1);
     lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
-    task->defers_count += !task_info_is_library_function(L, 1);
+    if (!task_info_is_library_function(L, 1)) {
+        task->defers_count++;
+    }
     return 0;
 }
 

@@ -1,5 +1,6 @@
 /* moonkeeper.core: tells Lua when a task spawns a child or is joined, so that the task's locks can
- * follow (lua/moonkeeper/api/lease/holds.lua). Tasks without locks pay only for a flag. */
+ * follow (lua/moonkeeper/api/lease/holds.lua). Tasks without locks pay only for a flag. raw_next()
+ * is here because that observer uses it to search tables for locks. */
 #include <lauxlib.h>
 
 #include "script/api/api.h"
@@ -57,7 +58,7 @@ int api_task_observer_on_join(lua_State *L, int count)
     const int base = lua_gettop(L) - count;
     push_callback(L, "on_join");
     lua_pushvalue(L, 1);
-    lua_rotate(L, base + 1, 2);
+    lua_rotate(L, base + 1, 2); /* Moves the callback and the task below the results. */
     lua_call(L, count + 1, LUA_MULTRET);
     return lua_gettop(L) - base;
 }
