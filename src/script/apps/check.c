@@ -7,25 +7,36 @@
 #include "script/core/bundled.h"
 #include "script/script.h"
 
+/* Converts the status of lua_load(). After a failure, the message is on top of the stack. */
+static enum err check_status(lua_State *L, int status, struct errmsg *errmsg)
+{
+    if (status == LUA_OK) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, status == LUA_ERRFILE ? ERR_IO : ERR_INVALID, "%s",
+                      lua_tostring(L, -1));
+}
+
 /* Compiles a script, including the modules of a bundled script. */
-static int compile_script(lua_State *L, const char *path, enum err *err, struct errmsg *errmsg)
+static enum err compile_script(lua_State *L, const char *path, struct errmsg *errmsg)
 {
     if (!is_bundled_path(path)) {
-        return luaL_loadfilex(L, path, "t");
+        return check_status(L, luaL_loadfilex(L, path, "t"), errmsg);
     }
     struct bytes text;
-    *err = bundled_find(path, &text, errmsg);
-    if (*err != ERR_OK) {
-        return LUA_OK;
+    const enum err err = bundled_find(path, &text, errmsg);
+    if (err != ERR_OK) {
+        return err;
     }
     lua_pushfstring(L, "@%s", path);
     int status = luaL_loadbufferx(L, (const char *)text.data, text.size, lua_tostring(L, -1), "t");
-    const struct embedded_file *module = NULL;
-    while (status == LUA_OK && (module = bundled_next_module(path, module)) != NULL) {
+    const struct embedded_file *module = bundled_next_module(path, NULL);
+    while (status == LUA_OK && module != NULL) {
         lua_settop(L, 0);
         status = bundled_load_module(L, module);
+        module = bundled_next_module(path, module);
     }
-    return status;
+    return check_status(L, status, errmsg);
 }
 
 enum err script_check(const char *path, struct errmsg *errmsg)
@@ -34,12 +45,7 @@ enum err script_check(const char *path, struct errmsg *errmsg)
     if (L == NULL) {
         return err_format(errmsg, ERR_IO, "out of memory");
     }
-    enum err e = ERR_OK;
-    int status = compile_script(L, path, &e, errmsg);
-    if (status != LUA_OK) {
-        e = err_format(errmsg, status == LUA_ERRFILE ? ERR_IO : ERR_INVALID, "%s",
-                       lua_tostring(L, -1));
-    }
+    const enum err e = compile_script(L, path, errmsg);
     lua_close(L);
     return e;
 }
@@ -48,7 +54,9 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX])
 {
     const char *slash = strrchr(path, '/');
     const char *base = slash != NULL ? slash + 1 : path;
-    base = is_bundled_path(base) ? strchr(base, ':') + 1 : base;
+    if (is_bundled_path(base)) {
+        base = strchr(base, ':') + 1;
+    }
     snprintf(out, SCRIPT_NAME_MAX, "%s", base);
     char *dot = strrchr(out, '.');
     if (dot != NULL && dot != out) {

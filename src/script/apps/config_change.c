@@ -3,6 +3,8 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
+/* Positions a reader at the first key, and returns the number of entries, or 0 if this is no
+ * map. */
 static uint32_t open_map(struct reader *r, struct bytes map)
 {
     *r = reader_of(map);
@@ -33,7 +35,10 @@ static bool is_hidden(struct bytes key)
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out)
 {
     struct reader r;
-    uint32_t keys = 0, count = open_map(&r, before);
+    uint32_t keys = 0;
+
+    /* Changed and removed keys. */
+    uint32_t count = open_map(&r, before);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes key = read_raw(&r), value = read_raw(&r);
         if (r.err == ERR_OK && !is_hidden(key) && !bytes_equal(value, find_value(after, key))) {
@@ -41,6 +46,8 @@ uint32_t config_change_keys(struct bytes before, struct bytes after, struct buff
             keys++;
         }
     }
+
+    /* Added keys. */
     count = open_map(&r, after);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes key = read_raw(&r);

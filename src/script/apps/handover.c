@@ -22,7 +22,7 @@
  * reload advances to the next phase. A main chunk still running after MAIN_US is considered
  * successful. */
 enum { DRAIN_US = 2000000, SAVE_US = 2000000, MAIN_US = 5000000 };
-_Static_assert(SAVE_US == 2000000, "the message in start_save() states this limit");
+_Static_assert(SAVE_US == 2000000, "the message in spawn_save_task() states this limit");
 /* Time for stopping the processes of the main chunk and releasing leases, in addition to the grace
  * periods of those leases. */
 enum { STOP_US = 10000000 };
@@ -64,6 +64,7 @@ static bool has_call_to_drain(const struct app *app)
 
 static void start_main_chunk(struct handover *h)
 {
+    /* mk.saved can carry a secret of the old generation into a new one that has none of its own. */
     bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
     if (old_has_secrets && h->saved.size > 0 && h->staged->withheld_error == NULL) {
         app_add_secrets(h->staged, "a secret in mk.saved", (struct bytes){0});
@@ -85,20 +86,20 @@ struct save_args {
     struct task *task;
 };
 
-/* Runs under app_protect() in the old generation. */
+/* Encodes the first result of the mk.on_reload callback into h->saved, or describes the failure in
+ * h->errmsg. Runs under app_protect() in the old generation. */
 static int encode_saved(lua_State *L)
 {
     const struct save_args *save_args = lua_touserdata(L, 1);
     struct handover *h = save_args->handover;
+    struct task *task = save_args->task;
     luaL_checkstack(L, 8, NULL);
-    task_push(L, save_args->task);
+    task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_RESULT);
-    if (save_args->task->outcome == TASK_WAS_CANCELED ||
-        save_args->task->outcome == TASK_WAS_KILLED) {
+    if (task->outcome == TASK_WAS_CANCELED || task->outcome == TASK_WAS_KILLED) {
         err_format(&h->errmsg, ERR_CANCELED, "mk.on_reload callback was aborted: %s",
-                   save_args->task->canceled != ERR_OK ? save_args->task->cancel_reason
-                                                       : save_args->task->kill_reason);
-    } else if (save_args->task->outcome == TASK_FAILED) {
+                   task->canceled != ERR_OK ? task->cancel_reason : task->kill_reason);
+    } else if (task->outcome == TASK_FAILED) {
         const char *message = report_text(L, -1);
         report_observe_failure(h->old, "mk.on_reload", message, "");
         err_format(&h->errmsg, ERR_REJECTED, "mk.on_reload callback failed: %s",
@@ -143,8 +144,9 @@ static void on_save_finished(struct task *task)
     }
 }
 
-/* Runs under app_protect(). */
-static int start_save(lua_State *L)
+/* Spawns the mk.on_reload callback and enters PHASE_SAVE, unless there is no callback or the reload
+ * skips it. Runs under app_protect(). */
+static int spawn_save_task(lua_State *L)
 {
     struct handover *h = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
@@ -164,18 +166,19 @@ static int start_save(lua_State *L)
 static void begin_save(struct handover *h)
 {
     /* The saved state of an exhausted app would probably contain the leak. */
-    if (!h->old->is_exhausted && !app_protect(h->old, start_save, h)) {
+    if (!h->old->is_exhausted && !app_protect(h->old, spawn_save_task, h)) {
         err_format(&h->errmsg, ERR_TOO_LARGE,
                    "not enough memory to call the mk.on_reload callback");
         enter_phase(h, PHASE_FAILED);
-    } else if (h->phase != PHASE_SAVE) {
+    } else if (h->phase != PHASE_SAVE) { /* There is nothing to save. */
         start_main_chunk(h);
     }
 }
 
 /* ---- stopping the old generation ------------------------------------------------------------- */
 
-/* Cancels top-level tasks. Called first for regular tasks, then for daemon tasks. */
+/* Cancels the top-level tasks that are daemons, or those that are not. Calls and leader-only work
+ * are left to cancel_calls() and lead_stop(). */
 static void cancel_root_tasks(struct app *app, bool is_daemon)
 {
     struct task *task;
@@ -197,7 +200,7 @@ static const char *name_cause(const struct handover *h)
     return is_same_script || h->reload->suspend ? "reload" : "replacement";
 }
 
-/* Runs under app_protect(). */
+/* Spawns the callback of core.on_end(), if there is one. Runs under app_protect(). */
 static int spawn_cleanup_task(lua_State *L)
 {
     const struct handover *h = lua_touserdata(L, 1);
@@ -223,7 +226,8 @@ static bool has_awaited_cleaner(const struct app *app)
     return false;
 }
 
-/* This is called in every round, so it must not visit all tasks while thousands of them unwind. */
+/* Returns true while the daemons must keep running. This is called in every round, so the counter
+ * comes first: the search must not visit all tasks while thousands of them unwind. */
 static bool has_regular_tasks(const struct app *app)
 {
     return app->regular_roots_count > 0 || has_awaited_cleaner(app);
@@ -260,6 +264,8 @@ static void stop_old_generation(struct handover *h)
 
 /* ---- activation ------------------------------------------------------------------------------ */
 
+/* Puts the new generation in the old one's place in the list of apps, and frees the old one. Either
+ * may be absent. */
 static void replace_app(struct handover *h)
 {
     struct app_list *apps = &h->host->apps;
@@ -273,7 +279,8 @@ static void replace_app(struct handover *h)
         TAILQ_INSERT_BEFORE(h->old, h->staged, link);
     }
     TAILQ_REMOVE(apps, h->old, link);
-    /* The new generation may open a series later, so its predecessor's series stay. */
+    /* The new generation may open a metric series later, so those that its predecessor has opened
+     * stay. An app that is removed loses all series. */
     uint64_t oldest_serial = h->staged != NULL ? h->old->serial : UINT64_MAX;
     app_free(h->old);
     metrics_drop_app(h->host, h->name, oldest_serial);
@@ -285,10 +292,8 @@ static void emit_reload_event(const struct handover *h)
              log_text("app", h->name), log_u64("generation", h->generation));
     struct buffer fields = {0};
     write_map(&fields, 2);
-    write_text(&fields, "app");
-    write_text(&fields, h->name);
-    write_text(&fields, "generation");
-    write_u64(&fields, h->generation);
+    write_text_field(&fields, "app", h->name);
+    write_u64_field(&fields, "generation", h->generation);
     hooks_emit(h->host, "reload", buffer_bytes(&fields));
     buffer_close(&fields);
 }
@@ -306,8 +311,7 @@ static void emit_config_change(const struct handover *h, uint32_t count, struct 
 {
     struct buffer fields = {0};
     write_map(&fields, 2);
-    write_text(&fields, "app");
-    write_text(&fields, h->name);
+    write_text_field(&fields, "app", h->name);
     write_text(&fields, "keys");
     write_array(&fields, count);
     write_raw(&fields, keys);
@@ -325,6 +329,7 @@ static const char *name_activation(const struct handover *h)
 
 static void activate_generation(struct handover *h)
 {
+    /* The keys and the outcome depend on the old generation, which replace_app() frees. */
     struct buffer keys = {0};
     uint32_t keys_count = changed_keys(h, &keys);
     h->outcome = name_activation(h);
@@ -355,10 +360,10 @@ static void resume_old_generation(struct handover *h, const char *traceback)
 {
     struct app *old = h->old;
     struct buffer text = {0};
-    bool runs = old->state != APP_FAILED;
-    char **reason = runs ? &old->reload_error : &old->failure;
+    bool is_running = old->state != APP_FAILED;
+    char **reason = is_running ? &old->reload_error : &old->failure;
     buffer_add_format(&text, "%s", h->errmsg.text);
-    if (runs) {
+    if (is_running) {
         buffer_add_format(&text, "; generation %u is still running", old->generation);
         h->generation = old->generation;
     }
@@ -391,6 +396,7 @@ static void fail_handover(struct handover *h)
 
 /* ---- phase transitions ----------------------------------------------------------------------- */
 
+/* Creates the new generation with its main chunk held, and enters the first phase. */
 static void compile(struct handover *h)
 {
     if (app_new(h->host, h->spec, APP_STAGED, &h->staged, &h->errmsg) != ERR_OK) {
@@ -404,6 +410,7 @@ static void compile(struct handover *h)
     }
 }
 
+/* Ends the handover successfully with the old generation, which takes the new version. */
 static void keep_generation(struct handover *h, const char *outcome)
 {
     h->phase = PHASE_DONE;
@@ -472,13 +479,16 @@ static void main_step(struct handover *h)
  * has timed out. */
 static bool kill_remaining_processes(struct handover *h)
 {
-    if (!process_release_by_app(h->old) && !h->processes_killed) {
+    const bool have_exited = process_release_by_app(h->old);
+    if (!have_exited && !h->processes_killed) {
         h->processes_killed = true;
         enter_timed_phase(h, PHASE_STOP, PROCESS_KILL_TIMEOUT_US);
     }
     return process_release_by_app(h->old) || h->timed_out;
 }
 
+/* The old generation stops in three stages: its regular tasks, which stop_old_generation() has
+ * canceled, then its daemons, and then the processes that remain. */
 static void stop_step(struct handover *h)
 {
     if (h->old == NULL) {
@@ -540,6 +550,13 @@ void handover_close(struct handover *h)
     buffer_close(&h->saved);
 }
 
+/* Returns true if the app has to be loaded anew, whether or not its configuration has changed. */
+static bool needs_new_generation(const struct handover *h)
+{
+    return h->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
+           !app_has_current_sources(h->old, h->spec);
+}
+
 void handover_begin(struct handover *h, const struct script_app *spec)
 {
     h->spec = spec;
@@ -549,8 +566,7 @@ void handover_begin(struct handover *h, const struct script_app *spec)
             "a deployed app has the same name; rename this one, or run moonkeeper apps remove %s",
             h->name);
         h->phase = PHASE_FAILED;
-    } else if (h->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
-               !app_has_current_sources(h->old, spec)) {
+    } else if (needs_new_generation(h)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
         app_add_secrets(h->old, spec->secrets, spec->secret_values);

@@ -5,12 +5,12 @@
 #include "script/apps/reconfigure.h"
 
 enum handover_phase {
-    PHASE_RECONFIGURE,
+    PHASE_RECONFIGURE, /* the running generation is applying the new configuration */
     PHASE_DRAIN,
     PHASE_SAVE,
     PHASE_MAIN,
     PHASE_STOP,
-    PHASE_FAILED,
+    PHASE_FAILED, /* the next step rolls the handover back, and continues to PHASE_DONE */
     PHASE_DONE
 };
 
@@ -23,13 +23,13 @@ struct handover {
     struct app *old;               /* NULL if the app is being added */
     struct app *staged;            /* NULL if the app is being removed or failed to load */
     enum handover_phase phase;
-    struct deadline timeout;
-    bool timed_out;
-    bool processes_killed; /* leftover processes have been killed */
-    struct buffer saved;
+    struct deadline timeout; /* of the current phase */
+    bool timed_out;          /* the time limit of the last phase that had one has passed */
+    bool processes_killed;   /* leftover processes have been killed */
+    struct buffer saved;     /* MessagePack result of mk.on_reload, or empty */
     struct reconfiguration reconfiguration;
-    bool failed;
-    enum app_reload_role old_role; /* applies if the reload fails now */
+    bool failed;                   /* PHASE_FAILED has been processed, and errmsg has the reason */
+    enum app_reload_role old_role; /* becomes old->reload_role if the reload fails now */
     const char *outcome;           /* set in PHASE_DONE; see struct script_reload */
     uint32_t generation;           /* active generation in PHASE_DONE, or 0 */
     struct errmsg errmsg;

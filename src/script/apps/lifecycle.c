@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
@@ -37,7 +38,8 @@ struct open_args {
 static int wrap_with_lint(lua_State *L, bool is_strict)
 {
     static const char chunk_name[] = "@moonkeeper/runtime/lint.lua";
-    if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
+    const char *path = chunk_name + strlen("@");
+    if (compile_chunk(L, embed_find(path), chunk_name) != LUA_OK) {
         return lua_error(L);
     }
     lua_insert(L, -2);
@@ -60,12 +62,14 @@ static int compile(lua_State *L, const struct open_args *open_args)
         return lua_error(L);
     }
     struct task_spec task = {.role = TASK_MAIN, .where = "main chunk"};
-    task_spawn(L, &task, should_lint ? wrap_with_lint(L, spec->lint_strictly) : 0);
+    const int args_count = should_lint ? wrap_with_lint(L, spec->lint_strictly) : 0;
+    task_spawn(L, &task, args_count);
     return 0;
 }
 
 /* Loading the API leaves little garbage, but Lua would collect each time the heap has doubled. A
- * negative step lets the state allocate that much before the collector starts. */
+ * negative step lets the state allocate that many KiB before the collector starts. Under a small
+ * memory limit, the allowance is only a fraction of the limit. */
 static void postpone_first_collection(lua_State *L, size_t limit_bytes)
 {
     enum { API_KIB = 1024, LIMIT_DIVISOR = 8 };
@@ -102,18 +106,27 @@ static int open_state(lua_State *L)
     return compile(L, open_args);
 }
 
+/* Gets the source of the app's main chunk, which is borrowed. */
+static enum err read_script(struct app *app, const struct script_app *spec, struct bytes *out,
+                            struct errmsg *errmsg)
+{
+    if (spec->source != NULL) {
+        *out = bytes_of_string(spec->source);
+        return ERR_OK;
+    }
+    if (is_bundled_path(spec->path)) {
+        return bundled_find(spec->path, out, errmsg);
+    }
+    return sources_read(&app->sources, spec->path, out, errmsg);
+}
+
+/* Creates the app's Lua state and its main task. After a failure, app_free() closes the state. */
 static enum err open_app(struct app *app, const struct script_app *spec, struct errmsg *errmsg)
 {
     struct open_args open_args = {.spec = spec};
-    if (spec->source != NULL) {
-        open_args.text = bytes_of_string(spec->source);
-    } else {
-        enum err found = is_bundled_path(spec->path)
-                             ? bundled_find(spec->path, &open_args.text, errmsg)
-                             : sources_read(&app->sources, spec->path, &open_args.text, errmsg);
-        if (found != ERR_OK) {
-            return found;
-        }
+    enum err err = read_script(app, spec, &open_args.text, errmsg);
+    if (err != ERR_OK) {
+        return err;
     }
     lua_State *L = lua_newstate(memory_resize, &app->memory);
     if (L == NULL) {
@@ -126,7 +139,6 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     lua_pushcfunction(L, open_state);
     lua_pushlightuserdata(L, &open_args);
     int status = lua_pcall(L, 1, 0, 0);
-    enum err err = ERR_OK;
     if (status != LUA_OK) {
         const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : "error";
         err = err_format(errmsg, status == LUA_ERRMEM ? ERR_TOO_LARGE : ERR_INVALID, "%s", message);
@@ -194,6 +206,8 @@ enum err script_host_load(struct script_host *host, const struct script_app *spe
 void app_add_failed(struct script_host *host, const struct script_app *spec, const char *reason,
                     const char *traceback)
 {
+    /* An app with an empty script stands in for the one that failed, so that the status lists
+     * it. */
     struct script_app placeholder = *spec;
     placeholder.source = "";
     placeholder.lint = false;
@@ -230,7 +244,8 @@ bool app_has_current_sources(const struct app *app, const struct script_app *spe
 
 void app_prepare_stop(struct app *app, struct app *successor)
 {
-    /* In a full heap, each allocation would cost a full collection, and the stop would take minutes. */
+    /* Let the heap double. In a full heap, each allocation would cost a full collection, and the
+     * stop would take minutes. */
     memory_set_limit(&app->memory, max_u64(app->memory.limit_bytes, 2 * app->memory.used_bytes));
     if (app->is_exhausted && successor != NULL) {
         snprintf(successor->last_error, sizeof successor->last_error, "restarted because %s",
@@ -243,7 +258,9 @@ void app_free(struct app *app)
 {
     if (app->main != NULL) {
         serve_abort_requests(app);
-        task_drop_all(app); /* The <close> handlers can create any of the following. */
+        /* Dropping the tasks runs their <close> handlers, which can still create routes, sockets,
+         * processes, handlers and hooks. Those are therefore removed afterward. */
+        task_drop_all(app);
         route_remove_all(app);
         script_socket_close_by_app(app);
         process_detach_app(app);
@@ -252,7 +269,8 @@ void app_free(struct app *app)
         lua_close(app->main);
     }
     memory_close(&app->memory);
-    pthread_mutex_lock(&app->host->publish_lock); /* See running_app. */
+    /* Another thread may still be reading the name through host->running_app. */
+    pthread_mutex_lock(&app->host->publish_lock);
     free(app->name);
     pthread_mutex_unlock(&app->host->publish_lock);
     free(app->path);

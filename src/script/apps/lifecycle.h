@@ -11,7 +11,8 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
 /* Like script_host_load_failed(), with an optional traceback. */
 void app_add_failed(struct script_host *host, const struct script_app *spec, const char *reason,
                     const char *traceback);
-/* Calls sources_are_current(), which can block on a file, in the name of the app. */
+/* Returns sources_are_current() for the app. That can block on a file, so the app is reported as
+ * running (host->running_app) in the meantime. */
 bool app_has_current_sources(const struct app *app, const struct script_app *spec);
 /* Gives an app the memory to stop its work. If it is exhausted, its successor, which may be NULL,
  * reports the restart for a while. */

@@ -46,7 +46,9 @@ void manager_on_reload(struct script_host *host, const struct reload *reload)
         app_specs_init(&m->configured, reload->apps.at, reload->apps.count);
         m->suspended = reload->suspend;
         m->reloads++;
-        m->restarts += reload->force;
+        if (reload->force) {
+            m->restarts++;
+        }
     }
 }
 

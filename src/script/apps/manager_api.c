@@ -58,6 +58,7 @@ static void set_bool(lua_State *L, const char *key, bool value)
 
 /* ---- inspection ------------------------------------------------------------------------------ */
 
+/* Returns true if load() cannot be used now for the named app or, if name is NULL, for some app. */
 static bool is_busy(const struct script_host *host, const char *name)
 {
     return reload_is_pending(host, name) || host->shutting_down || host->manager->suspended;
@@ -135,6 +136,13 @@ static int host_app(lua_State *L)
     return 1;
 }
 
+/* Returns true for a while_leader hook outside an eval that is on, or that a failure has stopped. */
+static bool is_listed_leader_work(const struct hook *hook)
+{
+    return hook->kind == HOOK_LEAD && (hook->state == HOOK_ON || hook->lead.has_stopped) &&
+           hook->app->kind != SCRIPT_APP_EVAL;
+}
+
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
  * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?,
  * timeouts_ms?} for each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
@@ -146,8 +154,7 @@ static int host_leader_work(lua_State *L)
     const struct hook *hook;
     lua_newtable(L);
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind != HOOK_LEAD || (hook->state != HOOK_ON && !hook->lead.has_stopped) ||
-            hook->app->kind == SCRIPT_APP_EVAL) {
+        if (!is_listed_leader_work(hook)) {
             continue;
         }
         lua_createtable(L, 0, 10);
@@ -166,8 +173,8 @@ static int host_leader_work(lua_State *L)
         } else if (lead_state(hook) == LEAD_RETURNED) {
             set_u64(L, "done_ms", age_ms);
         }
-        if (hook->lead.failed_us != 0 &&
-            (hook->lead.token == host->view.token || hook->lead.has_stopped)) {
+        const bool is_of_this_leadership = hook->lead.token == host->view.token;
+        if (hook->lead.failed_us != 0 && (is_of_this_leadership || hook->lead.has_stopped)) {
             set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
             set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
             set_u64(L, "stall_ms", stalls_total_us(&hook->lead.failed_stalls) / 1000);
@@ -235,8 +242,26 @@ static struct bytes push_field(lua_State *L, const char *key)
     return bytes_of(text, size);
 }
 
-/* Reads the spec in argument 2. Its strings stay on the stack. Stack: [-0, +12]. */
-static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
+/* Returns an optional boolean field of argument 2. Stack: [-0, +0]. */
+static bool get_flag(lua_State *L, const char *key)
+{
+    lua_getfield(L, 2, key);
+    const bool is_set = lua_toboolean(L, -1);
+    lua_pop(L, 1);
+    return is_set;
+}
+
+/* Returns an integer field of argument 2, or 0 if it is absent. Stack: [-0, +0]. */
+static uint64_t get_number(lua_State *L, const char *key)
+{
+    lua_getfield(L, 2, key);
+    const uint64_t number = (uint64_t)luaL_optinteger(L, -1, 0);
+    lua_pop(L, 1);
+    return number;
+}
+
+/* Reads the spec in argument 2. Its strings stay on the stack. Stack: [-0, +9]. */
+static void read_spec(lua_State *L, struct script_app *spec)
 {
     lua_getfield(L, 2, "kind");
     spec->kind = (enum script_app_kind)luaL_checkoption(L, -1, NULL, app_kind_names);
@@ -250,19 +275,14 @@ static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
     spec->config = push_field(L, "config");
     lua_getfield(L, 2, "hash");
     text_copy(spec->version.hash, sizeof spec->version.hash, luaL_optstring(L, -1, ""));
-    lua_getfield(L, 2, "version");
-    spec->version.number = (uint64_t)luaL_optinteger(L, -1, 0);
-    lua_getfield(L, 2, "index");
-    spec->version.index = (uint64_t)luaL_optinteger(L, -1, 0);
-    lua_pop(L, 1);
-    lua_getfield(L, 2, "lint");
-    spec->lint = lua_toboolean(L, -1);
-    lua_getfield(L, 2, "restart");
-    *restart = lua_toboolean(L, -1);
+    spec->version.number = get_number(L, "version");
+    spec->version.index = get_number(L, "index");
+    spec->lint = get_flag(L, "lint");
 }
 
-/* Repeats the manager's checks, because a reload can complete while the manager's task is
- * preempted. */
+/* Returns true if an app of this kind may take the place of `old`, which may be NULL. Only deployed
+ * apps can be added, and a deployed and a local app never replace each other. This repeats the
+ * manager's checks, because a reload can complete while the manager's task is preempted. */
 static bool can_replace(const struct app *old, enum script_app_kind kind, bool is_requested)
 {
     if (old == NULL || old->kind == SCRIPT_APP_DEPLOYED) {
@@ -289,6 +309,8 @@ static void on_reload_done(void *ctx, enum err err, const char *message, struct 
     free(call);
 }
 
+/* Continues load(), whose argument 1 is still on the stack. A request that has completed has one
+ * result, which is the error of the app or nil. */
 static int on_loaded(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -301,7 +323,8 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
     }
     const struct app *app = app_find(get_host(L), lua_tostring(L, 1));
     push_error(L, error, app != NULL ? app->uncaught.traceback : NULL);
-    static const char *const roles[] = {"none", "cause", "input"};
+    static const char *const roles[] = {
+        [RELOAD_ROLE_NONE] = "none", [RELOAD_ROLE_CAUSE] = "cause", [RELOAD_ROLE_INPUT] = "input"};
     lua_pushstring(L, roles[app != NULL ? app->reload_role : RELOAD_ROLE_NONE]);
     return 3;
 }
@@ -316,11 +339,10 @@ static int host_load(lua_State *L)
     struct script_reload reload = {.apps = &spec, .only = spec.name, .done = on_reload_done};
     bool is_requested = false;
     if (!lua_isnoneornil(L, 2)) {
-        read_spec(L, &spec, &reload.force);
-        lua_getfield(L, 2, "fresh");
-        reload.fresh = lua_toboolean(L, -1);
-        lua_getfield(L, 2, "is_requested");
-        is_requested = lua_toboolean(L, -1);
+        read_spec(L, &spec);
+        reload.force = get_flag(L, "restart");
+        reload.fresh = get_flag(L, "fresh");
+        is_requested = get_flag(L, "is_requested");
         reload.apps_count = 1;
     }
     task_require_waitable(L);
@@ -333,7 +355,9 @@ static int host_load(lua_State *L)
         app_set_uncaught(old, NULL, NULL);
         old->reload_role = RELOAD_ROLE_NONE;
     }
-    const uint64_t request = request_begin(L, (struct request_cost){0}); /* Can raise. */
+    /* The manager's requests have no limit, so the ID is never 0. This call can raise an error, so
+     * it precedes the allocations. */
+    const uint64_t request = request_begin(L, (struct request_cost){0});
     struct load_call *call = NEW(struct load_call);
     *call = (struct load_call){.host = host, .request = request};
     reload.ctx = call;
@@ -343,11 +367,12 @@ static int host_load(lua_State *L)
 
 /* ---- notifications --------------------------------------------------------------------------- */
 
+/* Continues after a wait that has no results. Raises an error if the task was canceled. */
 static int on_woken(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    task_wake_reason(L);
+    task_check_canceled(L);
     return 0;
 }
 
@@ -369,6 +394,8 @@ static int host_notify(lua_State *L)
     manager_notify(get_host(L));
     return 0;
 }
+
+/* ---- state of the node ----------------------------------------------------------------------- */
 
 /* mark_caught_up(): records that the deployed apps have had a chance to register their routes */
 static int host_mark_caught_up(lua_State *L)
@@ -410,6 +437,8 @@ static int host_set_problem(lua_State *L)
     return 0;
 }
 
+/* ---- trace and logs -------------------------------------------------------------------------- */
+
 /* wait_trace(): waits until the trace has changed since the last call of read_trace() */
 static int host_wait_trace(lua_State *L)
 {
@@ -427,6 +456,7 @@ static int host_read_trace(lua_State *L)
     uint64_t after = (uint64_t)luaL_checkinteger(L, 1);
     struct buffer *page = value_buffer_push(L);
     span_write_page(get_host(L), "", after, page);
+    /* While further pages remain, wait_trace() must return at once. */
     get_host(L)->tracing.has_changed = view_bool(buffer_bytes(page), "more");
     lua_pushlstring(L, (const char *)page->data, page->size);
     lua_pushinteger(L, (lua_Integer)view_u64(buffer_bytes(page), "next"));
@@ -477,7 +507,7 @@ static int host_restore_output(lua_State *L)
 
 /* ---- positions of commit hooks --------------------------------------------------------------- */
 
-/* import_positions(contents) -> nothing, or the reason why the contents are unusable */
+/* import_positions(contents) -> nil, or the reason why the contents are unusable */
 static int host_import_positions(lua_State *L)
 {
     size_t size;
@@ -498,7 +528,7 @@ static int host_export_positions(lua_State *L)
     return 1;
 }
 
-/* end_saving_positions() */
+/* end_saving_positions(): calls positions_on_saved() */
 static int host_end_saving_positions(lua_State *L)
 {
     positions_on_saved(get_host(L));
@@ -567,6 +597,8 @@ static int host_discard_gaps(lua_State *L)
     lua_pushboolean(L, gaps_remove_app(&get_host(L)->positions.gaps, luaL_checkstring(L, 1)) > 0);
     return 1;
 }
+
+/* ---- registration ---------------------------------------------------------------------------- */
 
 int manager_api_open(lua_State *L)
 {

@@ -10,7 +10,8 @@
 
 enum { HANDLER_TIMEOUT_US = 60000000 };
 
-/* Derives the outcome from a finished task. Runs under app_protect(). */
+/* Derives the outcome from a finished task. Leaves it unchanged if the task was canceled or killed,
+ * or returned nothing. Runs under app_protect(). */
 static int read_outcome(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
@@ -33,12 +34,13 @@ static int read_outcome(lua_State *L)
 static void on_handler_finished(struct task *task)
 {
     struct reconfiguration *r = task->owner;
-    r->outcome = RECONFIGURE_RESTART;
+    r->outcome = RECONFIGURE_RESTART; /* unless read_outcome() finds a result or an error */
     app_protect(r->app, read_outcome, task);
     app_resume_hooks(r->app);
 }
 
-/* Runs under app_protect(). */
+/* Spawns the handler, if there is one, and marks the app as applying settings. Runs under
+ * app_protect(). */
 static int spawn_handler(lua_State *L)
 {
     struct reconfiguration *r = lua_touserdata(L, 1);
@@ -65,6 +67,6 @@ static int spawn_handler(lua_State *L)
 
 void reconfigure_start(struct reconfiguration *r)
 {
-    r->outcome = RECONFIGURE_RESTART;
+    r->outcome = RECONFIGURE_RESTART; /* unless the handler exists and can be spawned */
     app_protect(r->app, spawn_handler, r);
 }

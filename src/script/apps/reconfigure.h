@@ -20,7 +20,8 @@ struct reconfiguration {
 };
 
 /* Starts the handler as a task of the app. *r and its referents must remain valid while the outcome
- * is pending. The caller updates app->config. */
+ * is pending. The caller updates app->config, and clears app->is_applying_settings once the outcome
+ * is known. */
 void reconfigure_start(struct reconfiguration *r);
 
 #endif

@@ -44,12 +44,9 @@ static void write_results(const struct reload *r, struct buffer *out)
     for (uint32_t i = 0; i < r->handovers_count; i++) {
         const struct handover *h = &r->handovers[i];
         write_map(out, 4);
-        write_text(out, "app");
-        write_text(out, h->name);
-        write_text(out, "generation");
-        write_u64(out, h->generation);
-        write_text(out, "outcome");
-        write_text(out, h->outcome);
+        write_text_field(out, "app", h->name);
+        write_u64_field(out, "generation", h->generation);
+        write_text_field(out, "outcome", h->outcome);
         write_text(out, "error");
         if (h->failed) {
             write_text(out, h->errmsg.text);
@@ -74,6 +71,8 @@ static void complete_reload(struct reload *r, enum err err)
 
 /* ---- startup --------------------------------------------------------------------------------- */
 
+/* Returns true if the reload removes the app. A configuration reload does not list deployed apps,
+ * so it stops them only for a suspension. */
 static bool should_stop_app(const struct reload *r, const struct app *app)
 {
     if (app->kind == SCRIPT_APP_EVAL || app_specs_has_name(&r->apps, app->name)) {
@@ -94,6 +93,7 @@ static struct handover *add_handover(struct reload *r, struct script_host *host,
 
 static void start_reload(struct script_host *host, struct reload *r)
 {
+    /* At most, each listed app is loaded and each running app is removed. */
     uint32_t count = r->apps.count;
     struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
@@ -102,6 +102,7 @@ static void start_reload(struct script_host *host, struct reload *r)
     if (r->only == NULL) {
         manager_on_reload(host, r);
     }
+    /* The spare element keeps the pointer from being NULL, which has_started() relies on. */
     r->handovers = alloc_zeroed(count + 1, sizeof r->handovers[0]);
     for (uint32_t i = 0; i < r->apps.count; i++) {
         handover_begin(add_handover(r, host, r->apps.at[i].name), &r->apps.at[i]);
@@ -115,6 +116,7 @@ static void start_reload(struct script_host *host, struct reload *r)
 
 /* ---- scheduling ------------------------------------------------------------------------------ */
 
+/* Returns true if the reload can load or stop the app with this name. */
 static bool can_affect(const struct script_host *host, const struct reload *r, const char *name)
 {
     if (r->only != NULL) {
@@ -138,6 +140,7 @@ static bool can_conflict(const struct script_host *host, const struct reload *a,
     return a->only != NULL ? can_affect(host, b, a->only) : can_affect(host, a, b->only);
 }
 
+/* Returns true if the reload has yet to start and conflicts with no earlier one. */
 static bool can_start(const struct script_host *host, const struct reload *r)
 {
     if (has_started(r)) {

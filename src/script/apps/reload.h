@@ -13,7 +13,8 @@
  * If any phase before stop fails, the old generation resumes and receives the queued events. A
  * newly added app that fails is listed as failed. See handover.c for the phase timeouts.
  *
- * Reloads run concurrently unless they can affect the same app.
+ * A configuration reload covers all apps in the node's configuration, and has no `only`. The app
+ * manager starts reloads of single apps. Reloads run concurrently unless they can affect the same app.
  *
  * An app whose code is unchanged (sources.h) keeps running if its configuration is also unchanged
  * or if it can apply the new one in place (reconfigure.h). */
@@ -32,7 +33,7 @@ struct reload {
     bool force;
     bool fresh;
     bool suspend;
-    struct handover *handovers; /* allocated when the reload starts */
+    struct handover *handovers; /* one per affected app; NULL until the reload starts */
     uint32_t handovers_count;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
@@ -46,8 +47,9 @@ struct reload *reload_new(const struct script_reload *spec);
 void reload_add(struct script_host *host, struct reload *r_take);
 /* Returns true if a running or deferred reload can affect the app or, if name is NULL, any app. */
 bool reload_is_pending(const struct script_host *host, const char *name);
-/* Starts a queued reload. If the app manager is loading one of its apps, the reload is deferred. If
- * another configuration reload is in progress, it fails with ERR_BUSY. */
+/* Takes the configuration reloads from the inbox and starts them. If the app manager is loading one
+ * of its apps, a reload is deferred. If another configuration reload is in progress, it fails with
+ * ERR_BUSY. */
 void reload_start_queued(struct script_host *host, struct reload_items *items);
 /* Returns true if the next reload_step() will start a reload. */
 bool reload_is_due(const struct script_host *host);
