@@ -45,20 +45,29 @@ static bool matches_topic(const struct handler *handler, const char *topic)
     return strcmp(handler->topic, topic) == 0;
 }
 
-/* Returns the active handler for a topic. During a reload, the staged generation's handler is
- * ignored. */
+/* Returns false for a staged generation, which is not yet in the host's list of apps. The manager
+ * is never in that list. */
+static bool is_active(const struct app *app)
+{
+    if (app->kind == SCRIPT_APP_MANAGER) {
+        return true;
+    }
+    const struct app *listed;
+    TAILQ_FOREACH (listed, &app->host->apps, link) {
+        if (listed == app) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns the handler that receives the calls for a topic, or NULL. */
 static struct handler *find_active_handler(struct script_host *host, const char *topic)
 {
     struct handler *handler;
     LIST_FOREACH (handler, &host->handlers, link) {
-        if (matches_topic(handler, topic) && handler->app->kind == SCRIPT_APP_MANAGER) {
+        if (matches_topic(handler, topic) && is_active(handler->app)) {
             return handler;
-        }
-        struct app *app;
-        TAILQ_FOREACH (app, &host->apps, link) {
-            if (matches_topic(handler, topic) && handler->app == app) {
-                return handler;
-            }
         }
     }
     return NULL;
@@ -107,6 +116,8 @@ static void unlink_handler(struct handler *handler)
     }
 }
 
+/* The topics of inspect.h are reserved for the manager, except for the one on which an app receives
+ * its own operator commands. */
 static bool can_handle(const struct app *app, const char *topic)
 {
     char commands_topic[SCRIPT_TOPIC_MAX];
@@ -135,6 +146,8 @@ struct handler *handler_add(lua_State *L, const char *topic)
     lua_pushvalue(L, -2);
     lua_rawsetp(L, -2, handler);
     lua_pop(L, 1);
+    /* The previous handler is removed only now, because the allocations above can raise an
+     * error. */
     if (old != NULL) {
         handler_remove(L, old);
     }
@@ -197,6 +210,7 @@ static void send_reply(struct handler_call *call, enum err err, const char *mess
     request_send(host, "message_reply", &params);
 }
 
+/* The reply to a call, as derived from its finished task. */
 struct completion {
     struct task *task;
     struct buffer result;
@@ -221,8 +235,9 @@ static void record_error(lua_State *L, int index, struct completion *completion)
                                  text != NULL ? text : report_text(L, index));
 }
 
-/* Returns true if the result table at index holds nil, err. Stack: [-0, +1 (the second result)]. */
-static bool has_failed(lua_State *L, int index)
+/* Returns true if the result table at index holds nil, err. Pushes the second result in either
+ * case. Stack: [-0, +1]. */
+static bool is_failure_result(lua_State *L, int index)
 {
     const bool has_value = lua_rawgeti(L, index, 1) != LUA_TNIL;
     lua_pop(L, 1);
@@ -235,23 +250,28 @@ static int save_outcome(lua_State *L)
 {
     struct completion *completion = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
+    /* RESULT is the table of results or the raised error, and VALUE is one element of that table. */
+    enum { TASK = 1, RESULT, VALUE };
     lua_settop(L, 0);
     task_push(L, completion->task);
-    lua_getiuservalue(L, 1, TASK_UV_RESULT);
+    lua_getiuservalue(L, TASK, TASK_UV_RESULT);
     switch (completion->task->outcome) {
     case TASK_RETURNED:
         completion->err = ERR_OK;
-        if (lua_istable(L, 2) && has_failed(L, 2)) {
-            record_error(L, 3, completion);
-        } else if (lua_istable(L, 2)) {
-            lua_settop(L, 2);
-            lua_rawgeti(L, 2, 1);
-            completion->err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, &completion->result,
+        if (!lua_istable(L, RESULT)) {
+            break; /* The handler has returned nothing. */
+        }
+        if (is_failure_result(L, RESULT)) {
+            record_error(L, VALUE, completion);
+        } else {
+            lua_settop(L, RESULT);
+            lua_rawgeti(L, RESULT, 1);
+            completion->err = value_encode(L, VALUE, SCRIPT_MESSAGE_BYTES_MAX, &completion->result,
                                            &completion->errmsg);
         }
         break;
     case TASK_FAILED:
-        record_error(L, 2, completion);
+        record_error(L, RESULT, completion);
         break;
     case TASK_WAS_CANCELED:
         completion->err =
@@ -295,7 +315,7 @@ struct spawn_args {
     struct handler_call *call;
 };
 
-/* Stack: [-0, +1]. */
+/* Pushes the decoded payload, or nil if it is empty or malformed. Stack: [-0, +1]. */
 static void push_payload(lua_State *L, const struct handler_call *call)
 {
     if (call->request.payload.size == 0 ||
@@ -354,7 +374,8 @@ static void run_inspection(struct handler_call *call)
     buffer_close(&result);
 }
 
-/* An app gets half of the calls that its node accepts (node/events/script_messages.c). The operator's
+/* Returns true if the handler's app may start another call, and otherwise reports the overuse. An
+ * app gets half of the calls that its node accepts (node/events/script_messages.c). The operator's
  * commands have a separate limit. */
 static bool admit_call(const struct handler *handler)
 {
@@ -382,6 +403,8 @@ static void track_call(struct script_host *host, struct handler_call *call)
     deadline_set(&host->deadlines, &call->deadline, call->request.until_us);
 }
 
+/* Takes ownership of the call. It is freed by send_reply(), either now or when its task
+ * finishes. */
 static void start_call(struct script_host *host, struct handler_call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);

@@ -22,9 +22,9 @@ struct handler_call {
     STAILQ_ENTRY(handler_call) waiting; /* in the inbox */
     LIST_ENTRY(handler_call) link;      /* in host->calls while running */
     struct script_host *host;
-    struct script_call request; /* holds a reference to the payload */
-    struct task *task;
-    struct deadline deadline;
+    struct script_call request; /* holds a reference to the payload until the task starts */
+    struct task *task;          /* NULL until the call has started */
+    struct deadline deadline;   /* cancels the task when the caller times out */
 };
 LIST_HEAD(call_list, handler_call);
 

@@ -62,8 +62,7 @@ static enum err list_tasks(struct script_host *host, struct reader *params, stru
     }
     struct open_map map = map_begin(out);
     write_array_field_take(out, "tasks", count, &tasks);
-    write_text(out, "more");
-    write_bool(out, task != NULL);
+    write_bool_field(out, "more", task != NULL);
     map_end(map);
     return ERR_OK;
 }
@@ -86,14 +85,10 @@ static enum err list_logs(struct script_host *host, struct reader *params, struc
     struct open_map map = map_begin(out);
     write_text(out, "lines");
     struct log_page page = log_buffer_read(host->log_buffer, &query, out);
-    write_text(out, "epoch");
-    write_u64(out, host->started_us);
-    write_text(out, "next");
-    write_u64(out, page.next);
-    write_text(out, "more");
-    write_bool(out, page.has_more);
-    write_text(out, "gap");
-    write_bool(out, page.has_gap);
+    write_u64_field(out, "epoch", host->started_us);
+    write_u64_field(out, "next", page.next);
+    write_bool_field(out, "more", page.has_more);
+    write_bool_field(out, "gap", page.has_gap);
     map_end(map);
     return ERR_OK;
 }
@@ -109,6 +104,7 @@ static enum err list_actions(struct script_host *host, struct reader *params, st
     if (reader_end(params) != ERR_OK || name[0] == 0) {
         return err_format(errmsg, ERR_INVALID, "app_trace takes member id, app, [epoch], [after]");
     }
+    /* A position from an earlier process is meaningless here, so such a reader starts over. */
     span_write_page(host, name, epoch == host->tracing.epoch ? after : 0, out);
     return ERR_OK;
 }
@@ -170,7 +166,7 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
     if (host->manager != NULL && !host->manager->app->main_ended) {
         return err_format(errmsg, ERR_BUSY, "%s is still starting; try again", host->node_id);
     }
-    /* If event_history is enabled, the app manager handles this method. */
+    /* The app manager has a handler for this method unless event_history is disabled. */
     if (strcmp(method, "events") == 0) {
         return err_format(errmsg, ERR_NOT_FOUND,
                           "cannot list events: event_history is disabled on %s; use another node",

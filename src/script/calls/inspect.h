@@ -6,6 +6,8 @@
 
 #include "script/core/host.h"
 
+/* Returns true if the topic has the reserved prefix. Such a call comes to inspect_call() only if
+ * neither a handler nor a console takes it. */
 bool inspect_owns_topic(const char *topic);
 
 /* Appends the result of a call whose payload is the method's parameter list. Errors: INVALID,
