@@ -107,8 +107,12 @@ const struct script_version *app_newest_version(const struct app *app)
 
 uint64_t app_code_hash(const struct app *app)
 {
-    return sources_hash(&app->sources) +
-           (is_bundled_path(app->path) ? XXH3_64bits(app->path, strlen(app->path)) : 0);
+    uint64_t hash = sources_hash(&app->sources);
+    /* A bundled script is not among the sources, so its name stands for its text. */
+    if (is_bundled_path(app->path)) {
+        hash += XXH3_64bits(app->path, strlen(app->path));
+    }
+    return hash;
 }
 
 uint64_t app_content_hash(const struct app *app)
@@ -160,20 +164,26 @@ void app_drop_secrets(struct app *app)
     }
 }
 
+/* Returns the index of the entry that a text replaces: an equal one, an unused one, or the oldest. */
+static size_t find_replaced_error(const struct harmless_error *list, const char *text)
+{
+    for (size_t i = 0; i < HARMLESS_ERRORS_MAX; i++) {
+        if (list[i].text == NULL || strcmp(list[i].text, text) == 0) {
+            return i;
+        }
+    }
+    return HARMLESS_ERRORS_MAX - 1;
+}
+
 void app_mark_error_harmless(struct app *app, const char *text, bool is_partial)
 {
     if (app->withheld_error == NULL) {
         return;
     }
-    /* The new entry replaces an equal one, an unused one, or else the oldest. */
     struct harmless_error *list = app->harmless_errors;
-    size_t at = 0;
-    while (at + 1 < HARMLESS_ERRORS_MAX && list[at].text != NULL &&
-           strcmp(list[at].text, text) != 0) {
-        at++;
-    }
+    const size_t at = find_replaced_error(list, text);
     close_harmless_error(&list[at]);
-    memmove(list + 1, list, at * sizeof *list);
+    memmove(list + 1, list, at * sizeof *list); /* The latest entry comes first. */
     struct buffer published = {0};
     buffer_add_format(&published, "%s", text);
     if (is_partial) {

@@ -36,8 +36,9 @@ uint64_t app_content_hash(const struct app *app);
  * that it loaded after starting, so that the hash is the same on all nodes. */
 struct script_version app_version(const struct app *app);
 
-/* Records that the app has access to the secrets described by script_app.secrets. NULL has no
- * effect, because an app can remember a value that is no longer in its configuration. */
+/* Records that the app has access to secrets. The arguments are the fields `secrets` and
+ * `secret_values` of struct script_app. If `secrets` is NULL, the earlier ones stay in effect,
+ * because an app can remember a value that is no longer in its configuration. */
 void app_add_secrets(struct app *app, const char *secrets, struct bytes values);
 /* Frees the secrets and the harmless errors of an app that is being freed. */
 void app_drop_secrets(struct app *app);

@@ -20,6 +20,7 @@ static struct bytes copy_bytes(struct bytes bytes)
 
 void app_specs_init(struct app_specs *specs, const struct script_app *apps, uint32_t count)
 {
+    /* The spare element avoids an allocation of zero bytes. */
     *specs = (struct app_specs){.at = alloc_zeroed(count + 1, sizeof *specs->at), .count = count};
     for (uint32_t i = 0; i < count; i++) {
         struct script_app *app = &specs->at[i];

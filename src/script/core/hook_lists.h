@@ -15,8 +15,8 @@ const struct task *hook_enclosing_call(const struct task *task);
 void hook_wake(struct hook *hook);
 /* Calls hook_wake() for all active hooks of an app. */
 void hooks_wake_app(const struct app *app);
-/* Called when the handler that applies settings waits or ends. Until then, no call of a state or
- * commit hook starts. */
+/* Ends app->defers_hooks, during which no call of a state or commit hook starts. Called when the
+ * handler that applies settings waits or ends. */
 void app_resume_hooks(struct app *app);
 
 #endif

@@ -93,97 +93,118 @@ struct app_status_field {
 /* A part of an error that is known to contain no secret; see app_mark_error_harmless(). */
 enum { HARMLESS_ERRORS_MAX = 16 };
 struct harmless_error {
-    char *text; /* NULL if the entry is unused */
-    char *published;
+    char *text;      /* NULL if the entry is unused */
+    char *published; /* what app_public_error() returns for an error that contains the text */
 };
 
 struct app {
     struct script_host *host;
     char *name;
     char *path;
-    struct slice config; /* MessagePack map, or empty */
+    enum script_app_kind kind;
+    uint32_t generation; /* starts at 1 */
+    uint64_t serial;     /* unique in this host; increases with each app that is created */
+
+    /* Code and configuration. */
     struct sources sources;
     struct line_counts line_counts;
-    enum script_app_kind kind;
+    uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
     struct script_version version;
-    bool is_applying_settings; /* see apps/reconfigure.h */
-    bool defers_hooks;         /* the handler for those settings has yet to wait or return */
+    struct slice config;         /* MessagePack map, or empty */
+    bool declared;               /* mk.config.declare() was called */
+    bool config_valid;           /* configuration matches the declared schema */
+    bool missing_settings;       /* a required setting is missing */
+    bool lints_strictly;         /* see struct script_app */
+    struct buffer lint_warnings; /* lines from the strict check */
+
+    /* The main chunk. */
+    enum app_state state;
+    bool main_ended;   /* its task has finished */
+    char *failure;     /* APP_FAILED: the error */
+    char *traceback;   /* APP_FAILED: stack trace; may be NULL */
+    bool is_exhausted; /* APP_FAILED: see app_mark_exhausted() */
+
+    /* Reloads and changes of settings. */
+    enum app_phase phase;
+    bool daemons_canceled;            /* APP_STOPPING: the regular tasks have finished */
+    struct hook_list staged_hooks;    /* APP_STAGED: used instead of host->hooks */
+    char *reload_error;               /* error from the last reload, or NULL */
+    enum app_reload_role reload_role; /* in the app manager's last load */
+    struct slice reconfigure_policy;  /* opaque; see core.on_reconfigure() */
+    bool is_applying_settings;        /* see apps/reconfigure.h */
+    bool defers_hooks;                /* the handler for those settings has yet to wait or return */
     struct script_version pending_version; /* the version of those settings */
-    uint64_t code_hash;                    /* hash of the sources when the app left APP_STARTING */
     /* The longest times that this generation has requested for stopping. They extend the time limits
      * of reloads, transfers and shutdowns. */
     uint64_t grace_us;         /* grace_ms of a lease or while_leader hook */
     uint64_t shutdown_hook_us; /* explicit timeout_ms of a shutdown hook */
-    bool has_led;              /* leader-only work of this generation has started */
-    struct {
-        char *message, *traceback;
-    } uncaught; /* the latest error, for the app manager; both fields may be NULL */
+
+    /* The Lua state and its memory. */
     lua_State *main;
     struct memory memory;
     struct memory_pressure pressure;
     struct overuse overuse;
-    size_t console_limit_bytes;  /* memory limit while a task of the console runs */
-    struct log_limit failures;   /* rate limit for app_protect() errors */
-    struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
-    struct app_schedule schedule;
     struct heap_users heap_users;
-    struct task_list tasks;        /* live tasks, oldest first */
-    struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
-    struct task_list open_calls;   /* see tasks/open_calls.h; oldest first */
-    struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
+    size_t console_limit_bytes; /* memory limit while a task of the console runs */
+
+    /* Tasks. */
+    struct app_schedule schedule;
+    struct task_list tasks; /* live tasks, oldest first */
     uint32_t tasks_count;
-    uint32_t regular_roots_count; /* tasks that have no parent and are not daemons */
+    uint32_t regular_roots_count;  /* tasks that have no parent and are not daemons */
+    uint32_t extra_tasks;          /* allowed in addition to limits.tasks_max */
+    struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
+    struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
+    struct task_list open_calls;   /* see tasks/open_calls.h; oldest first */
+    struct task_list spare_tasks;  /* finished hook tasks kept for reuse, with their threads */
+    uint32_t spare_tasks_count;
+    uint32_t pooled; /* number of idle threads kept for reuse */
+
+    /* Hooks. */
     uint32_t hooks_count;
+    bool has_led;          /* leader-only work of this generation has started */
+    uint64_t load_seq;     /* last event sequence number at load time */
+    uint64_t settings_seq; /* like load_seq, but also set when the app begins to apply settings */
+    struct queued_event *group_events[GROUPS_COUNT]; /* events of running hook calls, or NULL */
+    struct resumption resumption;                    /* see hooks/positions.h */
+    struct removed_failures *removed_failures;       /* owned list; see hook_leave_failures() */
+
+    /* Calls, requests and sockets. */
     uint32_t calls_count; /* running calls of its handlers; see calls/handler.h */
     uint32_t requests_counts[REQUEST_KINDS]; /* pending; see tasks/request.h */
     size_t requests_bytes;
     struct script_socket_list sockets; /* open sockets, newest first */
     uint32_t sockets_count;
-    uint64_t socket_ids;
-    struct task_list spare_tasks; /* finished hook tasks kept for reuse, with their threads */
-    uint32_t spare_tasks_count;
-    uint32_t pooled; /* idle threads kept for reuse */
+    uint64_t socket_ids; /* last socket ID assigned */
+
+    /* Errors and status. */
     uint64_t errors;
-    uint64_t anonymous_errors;      /* the part of `errors` that unauthenticated requests caused */
-    struct log_limit anonymous_log; /* rate limit for logging those errors */
-    struct log_limit error_lines;   /* rate limit for logging all other errors */
-    struct log_limit own_lines;     /* rate limit for the lines that the script logs */
+    uint64_t anonymous_errors; /* the part of `errors` that unauthenticated requests caused */
     uint64_t tasks_killed;
-    uint32_t extra_tasks; /* allowed in addition to limits.tasks_max */
-    enum app_state state;
-    char *failure;     /* APP_FAILED: the error */
-    char *traceback;   /* APP_FAILED: stack trace; may be NULL */
-    bool is_exhausted; /* APP_FAILED: see app_mark_exhausted() */
-    bool main_ended;
-    bool traces_only_errors;
-    enum app_phase phase;
-    bool daemons_canceled;         /* APP_STOPPING: the regular tasks have finished */
-    struct hook_list staged_hooks; /* APP_STAGED: used instead of host->hooks */
-    uint32_t generation;           /* starts at 1 */
-    bool declared;                 /* mk.config.declare() was called */
-    bool config_valid;             /* configuration matches the declared schema */
-    bool missing_settings;         /* a required setting is missing */
-    bool lints_strictly;           /* see struct script_app */
-    struct problems reports;       /* from mk.health.report() */
-    struct app_status_field status_fields[APP_STATUS_FIELDS_MAX];
     char last_error[256]; /* last reported error, including its location */
     uint64_t last_error_us;
-    char *withheld_error; /* replaces the text of errors; NULL unless the app has secrets */
-    struct harmless_error harmless_errors[HARMLESS_ERRORS_MAX]; /* latest first */
-    struct buffer lint_warnings;                                /* lines from the strict check */
-    struct secrets *secrets;                                    /* values to be masked */
-    struct dead_task *dead_tasks;                               /* see debug/dead_tasks.h */
+    struct {
+        char *message, *traceback;
+    } uncaught; /* the latest error, for the app manager; both fields may be NULL */
+    struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
-    struct slice reconfigure_policy;                 /* opaque; see core.on_reconfigure() */
-    char *reload_error;                              /* error from the last reload, or NULL */
-    enum app_reload_role reload_role;                /* in the app manager's last load */
-    uint64_t serial;                                 /* unique in this host */
-    uint64_t load_seq;                               /* last event sequence number at load time */
-    struct queued_event *group_events[GROUPS_COUNT]; /* events of running hook calls, or NULL */
-    uint64_t settings_seq; /* like load_seq, but also set when the app begins to apply settings */
-    struct resumption resumption;
-    struct removed_failures *removed_failures; /* owned list; see hook_leave_failures() */
-    bool metrics_full;                         /* metric limit warning was logged */
+    struct problems reports; /* from mk.health.report() */
+    struct app_status_field status_fields[APP_STATUS_FIELDS_MAX];
+    bool traces_only_errors; /* its actions are left out of the trace */
+
+    /* Limits on logging. */
+    struct log_limit failures;      /* for app_protect() errors */
+    struct log_limit slow_tasks;    /* for warnings about long bursts */
+    struct log_limit anonymous_log; /* for the errors in anonymous_errors */
+    struct log_limit error_lines;   /* for all other errors */
+    struct log_limit own_lines;     /* for the lines that the script logs */
+    bool metrics_full;              /* metric limit warning was logged */
+
+    /* Secrets. */
+    struct secrets *secrets; /* values to be masked */
+    char *withheld_error;    /* replaces the text of errors; NULL unless the app has secrets */
+    struct harmless_error harmless_errors[HARMLESS_ERRORS_MAX]; /* latest first */
+
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);
@@ -210,32 +231,38 @@ struct script_host {
     struct app_list apps;
     struct hook_list hooks;     /* all hooks, by descending priority, then registration order */
     struct hook_list due_hooks; /* hooks awaiting hook_dispatch() */
-    uint64_t hooks_order;
+    uint64_t hooks_order;       /* last registration number assigned to a hook */
     struct app_list ready_apps; /* apps that may have ready tasks; see tasks/run_queue.h */
     struct deadlines deadlines;
     struct inbox inbox;
     struct request_table requests; /* pending task requests */
     uint64_t internal_requests;    /* pending requests sent by the host itself */
     struct process_list processes; /* child processes of all apps */
-    uint64_t process_ids;
+    uint64_t process_ids;          /* last ID assigned to a process or a scope of processes */
     struct failure_event *failure_events;
-    uint64_t app_serials;
+    uint64_t app_serials;           /* last serial assigned to an app */
     struct metric_families metrics; /* metrics of all apps */
     struct metric_usages metric_usages;
-    bool metrics_changed;        /* changed since last published */
+    bool metrics_changed; /* changed since last published */
+
+    /* Evaluations, reloads and calls. */
     struct eval_list evals;      /* running evaluations */
     struct reload_items reloads; /* running and deferred reloads, oldest first */
     struct manager *manager;     /* NULL without script_host_start_manager() */
     struct handler_list handlers;
     struct call_list calls; /* running inter-node calls */
+
+    /* HTTP requests. */
     struct route_list routes;
-    uint64_t route_ids;
+    uint64_t route_ids;        /* last route ID assigned */
     struct served_list served; /* HTTP requests in progress */
     struct served *streams;    /* streaming and deferred responses, hashed by ID */
     struct request_lanes lanes;
     struct served_items deferred_http; /* HTTP requests that wait for a reload or for memory */
     struct share_pool bodies;          /* request bodies in the heaps of apps, in bytes */
     struct deadline dispatch_retry;    /* set when a deferred request may have become eligible */
+
+    /* Commits, events and the errors of callbacks. */
     struct feed feed;
     struct positions positions;
     struct watched_prefixes watched;
@@ -246,10 +273,12 @@ struct script_host {
     /* Receiver of the errors that no task catches; see uncaught_handle(). */
     void (*on_uncaught)(struct app *app, const struct task *task, const char *where,
                         const char *message, const char *traceback, uint64_t count);
-    uint64_t call_ids; /* last ID from failure_begin_call() */
-    uint64_t task_ids;
-    uint64_t search_ids; /* last ID from task_is_waiting_for() */
-    uint64_t runs;
+
+    /* Counters and diagnostics. */
+    uint64_t call_ids;            /* last ID from failure_begin_call() */
+    uint64_t task_ids;            /* last task ID assigned */
+    uint64_t search_ids;          /* last ID from task_is_waiting_for() */
+    uint64_t runs;                /* number of runs of the host so far */
     uint64_t next_checked_run;    /* see script_host_check() */
     uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */
     _Atomic uint64_t current_run; /* see script_host_current_run() */
@@ -272,9 +301,10 @@ struct script_host {
     uint64_t slice_instructions; /* used when there is no preemption port */
     struct meter string_meter;   /* cost of the current pattern match */
 
+    /* Leadership and shutdown. */
     struct script_view view; /* the host's copy of the view, taken at the start of a run */
     struct leadership leadership;
-    atomic_bool leader_work;
+    atomic_bool leader_work; /* see script_host_has_leader_work() */
     struct cleanup_problems cleanup_problems;
     bool shutting_down;
     uint32_t ending_apps;    /* on_end callbacks that the shutdown is waiting for */
@@ -286,18 +316,20 @@ struct script_host {
     _Atomic uint64_t users_generation;  /* incremented by script_host_users_changed() */
 
     uint64_t fail_after; /* tests only: memory.fail_after for the next app */
-    bool freeing;
-    bool dead; /* process has crashed; no script code may run */
+    bool freeing;        /* script_host_free() has begun */
+    bool dead;           /* process has crashed; no script code may run */
     /* Simulated time does not advance while scripts run. Their CPU time is accumulated, and the
      * host then stays idle for that long. */
     uint64_t spent_us;
     uint64_t spent_at_us; /* with free_cpu_us, the instant to which spent_us belongs */
     uint64_t busy_until_us;
-    uint64_t cursors; /* last commit cursor ID assigned */
-    uint64_t inbox_dropped;
-    struct script_stats stats; /* script thread's working copy */
-    struct buffer hook_rows;   /* the struct hook_row of each entry in published_hooks */
-    uint64_t published_us;
+    uint64_t cursors;       /* last commit cursor ID assigned */
+    uint64_t inbox_dropped; /* events that the inbox has dropped, as of the last drain */
+
+    /* The status, which the script thread publishes for other threads. */
+    struct script_stats stats;     /* script thread's working copy */
+    struct buffer hook_rows;       /* the struct hook_row of each entry in published_hooks */
+    uint64_t published_us;         /* time of the last status_publish() */
     bool unpublished;              /* the lists below are out of date */
     bool loaded;                   /* all apps have finished starting */
     struct script_stats published; /* protected by publish_lock */

@@ -58,27 +58,13 @@ void inbox_close(struct inbox *box)
         script_event_free(event->event);
         free(event);
     }
-    struct stream_event *taken;
-    while ((taken = STAILQ_FIRST(&box->streams)) != NULL) {
+    struct stream_event *stream_event;
+    while ((stream_event = STAILQ_FIRST(&box->streams)) != NULL) {
         STAILQ_REMOVE_HEAD(&box->streams, link);
-        free(taken);
+        free(stream_event);
     }
     drop_commits(&box->commits);
     pthread_mutex_destroy(&box->lock);
-}
-
-const char *script_role_name(enum script_role role)
-{
-    static const char *const names[] = {"follower", "pre_candidate", "candidate", "leader",
-                                        "learner"};
-    return names[role];
-}
-
-void script_view_copy(struct script_view *to, const struct script_view *from)
-{
-    ASSERT(from->peers_count <= SCRIPT_PEERS_MAX);
-    size_t peers_bytes = from->peers_count * sizeof from->peers[0];
-    memcpy(to, from, offsetof(struct script_view, peers) + peers_bytes);
 }
 
 void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch *out)
@@ -103,18 +89,18 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     STAILQ_CONCAT(&out->replies, &box->replies);
     STAILQ_CONCAT(&out->events, &box->events);
     STAILQ_CONCAT(&out->commits, &box->commits);
-    out->commits_last = box->commits_last;
-    out->commits_floor = box->commits_floor;
-    box->commits_count = 0;
-    box->commits_bytes = 0;
     STAILQ_CONCAT(&out->evals, &box->evals);
     STAILQ_CONCAT(&out->reloads, &box->reloads);
     STAILQ_CONCAT(&out->calls, &box->calls);
-    box->messages_count = 0;
-    box->messages_bytes = 0;
     STAILQ_CONCAT(&out->served, &box->served);
     STAILQ_CONCAT(&out->streams, &box->streams);
+    out->commits_last = box->commits_last;
+    out->commits_floor = box->commits_floor;
     box->events_count = 0;
+    box->commits_count = 0;
+    box->commits_bytes = 0;
+    box->messages_count = 0;
+    box->messages_bytes = 0;
     pthread_mutex_unlock(&box->lock);
 }
 
@@ -142,7 +128,22 @@ uint64_t inbox_set_filters(struct inbox *box, const struct commit_filters *filte
     return last;
 }
 
-/* ---- from any thread ------------------------------------------------------------------------- */
+/* ---- values that pass between threads -------------------------------------------------------- */
+
+const char *script_role_name(enum script_role role)
+{
+    static const char *const names[] = {"follower", "pre_candidate", "candidate", "leader",
+                                        "learner"};
+    return names[role];
+}
+
+void script_view_copy(struct script_view *to, const struct script_view *from)
+{
+    ASSERT(from->peers_count <= SCRIPT_PEERS_MAX);
+    /* `peers` is the last field, and only its used part is copied. */
+    size_t peers_bytes = from->peers_count * sizeof from->peers[0];
+    memcpy(to, from, offsetof(struct script_view, peers) + peers_bytes);
+}
 
 struct script_event *script_event_new(const char *name)
 {

@@ -59,8 +59,10 @@ struct stream_event {
 };
 STAILQ_HEAD(stream_events, stream_event);
 
+/* Notifications without a queue. Each is posted by the script_host function of the corresponding
+ * name, such as script_host_end_leader_work(). */
 enum inbox_flag {
-    INBOX_VIEW = 1,
+    INBOX_VIEW = 1, /* `view` has changed */
     INBOX_END_LEADER_WORK = 2,
     INBOX_RESUME_LEADER_WORK = 4,
     INBOX_SHUTDOWN = 8,
@@ -89,8 +91,8 @@ struct inbox {
     struct call_items calls;
     uint32_t messages_count;
     size_t messages_bytes;
-    struct served_items served;
-    uint64_t served_ids;
+    struct served_items served; /* HTTP requests */
+    uint64_t served_ids;        /* last ID assigned to an HTTP request */
     struct stream_events streams;
 
     struct commit_items commits;
@@ -103,6 +105,8 @@ struct inbox {
 };
 
 void inbox_init(struct inbox *box, const struct script_options *options);
+/* Frees the queued replies, events, commits and stream events. The modules that own evaluations,
+ * reloads, calls and HTTP requests must have removed theirs. */
 void inbox_close(struct inbox *box);
 
 /* Items drained from the inbox. The caller owns the lists. */

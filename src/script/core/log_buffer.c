@@ -58,7 +58,8 @@ void log_buffer_free(struct log_buffer *lb)
 
 /* ---- encoding -------------------------------------------------------------------------------- */
 
-/* Writes as much text as fits in the line. Short text is always complete. */
+/* Writes as much text as fits in the line. Each text gets SHORT_TEXT_BYTES even in a full line, so
+ * that keys and short values survive a long message. */
 static void write_limited(struct buffer *line, struct bytes text)
 {
     size_t room = SHORT_TEXT_BYTES +
@@ -104,10 +105,8 @@ static void write_record(struct buffer *line, const struct log_record *record)
     write_map(line, 5);
     write_text(line, "time_ms");
     write_i64(line, record->time_ms);
-    write_text(line, "level");
-    write_text(line, log_level_name(record->level));
-    write_text(line, "app");
-    write_text(line, record->app);
+    write_text_field(line, "level", log_level_name(record->level));
+    write_text_field(line, "app", record->app);
     write_text(line, "message");
     write_limited(line, record->message);
     write_text(line, "fields");
@@ -151,6 +150,8 @@ void log_buffer_remove_app(struct log_buffer *lb, const char *app)
     }
 }
 
+/* Returns the source of an app, which is created if necessary. At LOG_BUFFER_APPS_MAX, a new source
+ * displaces the one that has been silent for longest. */
 static struct source *ensure_source(struct log_buffer *lb, const char *app)
 {
     struct source *s, *quietest = SLIST_FIRST(&lb->sources);
@@ -211,6 +212,8 @@ static bool is_selected(const struct source *source, const struct log_query *que
     return query->app[0] == 0 || strcmp(source->app, query->app) == 0;
 }
 
+/* Returns the line at which a query starts, or NULL. It may belong to an app that is not
+ * selected. */
 static const struct line *find_first_line(const struct log_buffer *lb,
                                           const struct log_query *query)
 {

@@ -13,6 +13,7 @@ struct manager {
     bool event_history;          /* this node keeps an event history */
     bool suspended;              /* see struct script_reload */
     bool caught_up;              /* the initial startup of the deployed apps is complete */
+
     /* Event counters. */
     uint64_t revision; /* calls of manager_notify() */
     /* Number of changes to the mk.apps state machine; 0 until it is installed. */

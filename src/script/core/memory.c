@@ -23,11 +23,11 @@ void memory_close(struct memory *m)
 
 static bool should_inject_failure(struct memory *m)
 {
-    /* A countdown of 2 fails the allocation, and 1 fails the retry. */
     if (m->fail_after == 0) {
         return false;
     }
     m->fail_after--;
+    /* The last two steps of the countdown fail: the allocation, and then its retry. */
     return m->fail_after <= 1;
 }
 
@@ -49,15 +49,15 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     struct memory *m = ud;
     /* For a new block, Lua passes a type tag as the old size. */
     size_t held = old == NULL ? 0 : old_size;
-    /* Shrinking must never fail (lua_Alloc). */
     const size_t growth = new_size > held ? new_size - held : 0;
     if (growth > 0 && should_inject_failure(m)) {
         return NULL;
     }
+    /* Shrinking must never fail (lua_Alloc), even if the heap is over its limit. */
     bool fits =
         growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
     void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
-    if (block == NULL && new_size > 0) {
+    if (block == NULL && new_size > 0) { /* A size of 0 frees the block, and also yields NULL. */
         record_refusal(m, held, growth);
         return NULL;
     }

@@ -22,10 +22,10 @@ struct metric {
     struct script_host *host;
     struct metric_family *family; /* NULL if not exported */
     struct metric_usage *usage;   /* NULL if not exported */
-    struct buffer id;    /* app, label names and label values, each followed by a NUL byte */
-    uint64_t app_serial; /* serial of the app that last opened the series */
-    uint64_t holder;
-    uint64_t holder_serial;          /* serial of the newest app that has opened the series */
+    struct buffer id;       /* app, label names and label values, each followed by a NUL byte */
+    uint64_t app_serial;    /* serial of the app that last opened the series */
+    uint64_t holder;        /* see metric.h */
+    uint64_t holder_serial; /* serial of the newest app that has opened the series */
     char *lapsed_name, *lapsed_help; /* copied from its family when it lapses, or NULL */
     struct metrics_label *labels;
     uint32_t labels_count; /* includes the leading app label */
@@ -158,7 +158,7 @@ static uint32_t count_samples(const struct metric *m)
 }
 
 /* Returns the usage of an app, which is created if necessary. */
-static struct metric_usage *usage_of(struct app *app)
+static struct metric_usage *ensure_usage(struct app *app)
 {
     struct metric_usage *usage;
     LIST_FOREACH (usage, &app->host->metric_usages, link) {
@@ -227,6 +227,7 @@ static bool unregister_series(struct metric *m)
 
 void metric_remove(struct metric *m)
 {
+    /* A series that the script has removed must not be reopened, even if it had lapsed before. */
     free(m->lapsed_name);
     m->lapsed_name = NULL;
     if (m->family != NULL) {
@@ -271,6 +272,7 @@ static struct metric *new_series(struct app *app, const struct metric_spec *spec
                                                   alloc_string(spec->labels[i].value)};
     }
     m->counts = alloc_zeroed(spec->bounds_count + 1, sizeof *m->counts);
+    /* The spare element avoids an allocation of zero bytes. */
     m->bounds = alloc_zeroed(spec->bounds_count + 1, sizeof *m->bounds);
     m->bounds_count = spec->bounds_count;
     for (uint32_t i = 0; i < spec->bounds_count; i++) {
@@ -291,8 +293,9 @@ static void register_series(struct metric *m, struct metric_family *family,
     family->is_sorted = false;
 }
 
-/* Unregisters an older generation's series whose type or buckets conflict with spec. Sets *family
- * to NULL if the family was freed. */
+/* Handles a family whose type or buckets differ from spec. If all of its series belong to other
+ * generations of this app, they are unregistered, which frees the family and sets *family to NULL.
+ * Errors: EXISTS if another app or this generation has opened one. */
 static enum err resolve_conflicts(const struct app *app, const struct metric_spec *spec,
                                   struct metric_family **family, struct errmsg *errmsg)
 {
@@ -328,8 +331,9 @@ static void warn_series_limit(struct app *app, const struct metric_spec *spec)
     }
 }
 
-/* A new generation decides afresh, because it may have moved the gauge into its work. Otherwise, a
- * series without a holder never gets one. */
+/* Records the holder under which a series is being opened. Once a generation has opened it without
+ * a holder, it never gets one and so never lapses. A new generation starts afresh, because it may
+ * have moved the gauge into its exclusive work. */
 static void update_holder(struct metric *m, const struct app *app, uint64_t holder)
 {
     if (app->serial > m->holder_serial) {
@@ -363,7 +367,8 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
         m->references++;
     } else {
         m = new_series(app, spec, id);
-        struct metric_usage *usage = usage_of(app); /* The first series of an app always fits. */
+        /* A new usage does not stay empty, because the first series of an app always fits. */
+        struct metric_usage *usage = ensure_usage(app);
         if (usage->samples + count_samples(m) <= METRIC_SAMPLES_MAX) {
             register_series(m, family != NULL ? family : add_family(host, spec), usage);
         } else {
@@ -478,7 +483,8 @@ void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial
     }
 }
 
-/* Returns true if the family of the series was freed. */
+/* Unregisters a series, but keeps what metric_reopen() needs. Returns true if its family was
+ * freed. */
 static bool lapse(struct metric *m)
 {
     m->lapsed_name = alloc_string(m->family->name);

@@ -27,7 +27,7 @@ enum {
     METRIC_TEXT_MAX = 128, /* maximum length of a name or label value */
 };
 
-/* Any other holder is the ID of the task that runs a singleton's function. */
+/* The special holders. Any other holder is the ID of the task that runs a singleton's function. */
 #define METRIC_NO_HOLDER ((uint64_t)0)
 #define METRIC_LEADER    UINT64_MAX
 
@@ -65,7 +65,7 @@ void metric_set(struct metric *m, double value);
 /* Records a histogram sample. */
 void metric_observe(struct metric *m, double value);
 
-/* Deletes the series of an app that no generation has opened since the one with this serial was created. */
+/* Deletes the series of an app that were last opened by a generation with a lower serial. */
 void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial);
 /* Lets the series of a holder lapse. */
 void metrics_end_holder(struct script_host *host, uint64_t holder);

@@ -16,6 +16,8 @@
 
 enum { ERROR_LINES_MAX = 20 }; /* Per app and period; see log_limit.h. */
 
+/* ---- error objects --------------------------------------------------------------------------- */
+
 static int error_tostring(lua_State *L)
 {
     if (!lua_istable(L, 1)) {
@@ -118,7 +120,7 @@ int report_usage_error(lua_State *L, const char *message)
 }
 
 /* Pushes a raw field of the table at index. Returns NULL if it is not a string. */
-static const char *raw_text(lua_State *L, int index, const char *key)
+static const char *push_raw_text(lua_State *L, int index, const char *key)
 {
     index = lua_absindex(L, index);
     lua_pushstring(L, key);
@@ -131,42 +133,45 @@ enum err report_code(lua_State *L, int index)
     if (!lua_istable(L, index)) {
         return ERR_COUNT;
     }
-    const char *code = raw_text(L, index, "code");
+    const char *code = push_raw_text(L, index, "code");
     enum err e = code != NULL ? err_from_name(code) : ERR_COUNT;
     lua_pop(L, 1);
     return e;
 }
 
+/* Pushes "code: message" for the table at an absolute index, or whichever of the two fields is a
+ * string. Returns false and pushes nothing if neither is. */
+static bool push_table_text(lua_State *L, int index)
+{
+    const char *code = push_raw_text(L, index, "code");
+    const char *message = push_raw_text(L, index, "message");
+    if (code == NULL && message == NULL) {
+        lua_pop(L, 2);
+        return false;
+    }
+    const char *separator = code != NULL && message != NULL ? ": " : "";
+    lua_pushfstring(L, "%s%s%s", code != NULL ? code : "", separator,
+                    message != NULL ? message : "");
+    lua_replace(L, -3); /* The text takes the place of the two fields. */
+    lua_pop(L, 1);
+    return true;
+}
+
 const char *report_text(lua_State *L, int index)
 {
     index = lua_absindex(L, index);
-    switch (lua_type(L, index)) {
-    case LUA_TSTRING:
+    if (lua_isstring(L, index)) { /* This includes numbers. */
         lua_pushvalue(L, index);
-        break;
-    case LUA_TNUMBER:
-        lua_pushvalue(L, index);
-        return lua_tostring(L, -1);
-    case LUA_TTABLE: {
-        const char *code = raw_text(L, index, "code");
-        const char *message = raw_text(L, index, "message");
-        if (code != NULL || message != NULL) {
-            lua_pushfstring(L, "%s%s%s", code != NULL ? code : "",
-                            code != NULL && message != NULL ? ": " : "",
-                            message != NULL ? message : "");
-            lua_replace(L, -3);
-            lua_pop(L, 1);
-            break;
-        }
-        lua_pop(L, 2);
-    } /* fall through */
-    default:
+    } else if (!lua_istable(L, index) || !push_table_text(L, index)) {
         lua_pushfstring(L, "(error object is a %s value)", luaL_typename(L, index));
     }
     return lua_tostring(L, -1);
 }
 
-/* Returns the display name, e.g. "leader_ready/announce". */
+/* ---- log lines ------------------------------------------------------------------------------- */
+
+/* Returns the display name, such as "leader_ready/announce". hook->where is "hook " and that
+ * name. */
 static const char *hook_label(const struct hook *hook)
 {
     return hook->where + strlen("hook ");
@@ -205,7 +210,8 @@ static void write_line(const struct app *app, enum log_level level, struct bytes
     log_write(host->options.log, level, message, fields, fields_count);
 }
 
-/* Tools select lines by these fields, so they must survive a reference with the same value. */
+/* Returns true for the fields by which tools select lines. They are not masked, even if a secret
+ * happens to have the same value. */
 static bool is_selector(const char *key)
 {
     return strcmp(key, "app") == 0 || strcmp(key, "job") == 0 || strcmp(key, "stream") == 0;
@@ -244,7 +250,8 @@ void report_log_uncaught(const struct app *app, const struct task *task, const s
     if (log == NULL || log->level > LOG_LEVEL_ERROR) {
         return;
     }
-    struct log_field fields[REPORT_FIELDS_MAX + 4];
+    enum { ERROR_FIELDS_MAX = 4 };
+    struct log_field fields[REPORT_FIELDS_MAX + ERROR_FIELDS_MAX];
     size_t fields_count = report_fields(app, task, fields);
     fields[fields_count++] = log_text("where", e->where);
     fields[fields_count++] = log_text("err", e->message);

@@ -47,12 +47,13 @@ size_t report_fields(const struct app *app, const struct task *task,
 void report_log(const struct app *app, enum log_level level, struct bytes message,
                 const struct log_field *fields, size_t fields_count);
 
+/* An error that no task has caught. */
 struct uncaught {
-    const char *where;
+    const char *where; /* label of the task or callback */
     const char *message;
     const char *traceback; /* may be empty */
-    uint64_t count;
-    uint64_t suppressed; /* errors omitted from the log since the previous line */
+    uint64_t count;        /* field of the event "error"; not logged */
+    uint64_t suppressed;   /* errors omitted from the log since the previous line */
 };
 
 /* Appends the fields of the event "error". */

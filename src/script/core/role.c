@@ -1,5 +1,6 @@
 #include "script/core/role.h"
 
+/* Sets of traits that several roles share. */
 enum {
     CALLBACK = TRAIT_AWAITS_WORK | TRAIT_RAISES_RESULT,
     HOOK = CALLBACK | TRAIT_CALL | TRAIT_HOOK_CALL | TRAIT_HAS_HOOK | TRAIT_DRAINED,

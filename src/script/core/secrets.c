@@ -7,10 +7,12 @@
 
 #define CUT_MARK "..."
 
+/* A shorter text also occurs by chance, so it is not recognized as a part of a secret. */
 enum { PART_BYTES_MIN = 6 };
 
 struct secret {
-    struct secret *next, *next_with_initial;
+    struct secret *next;              /* in the list of all secrets */
+    struct secret *next_with_initial; /* in its list of by_initial */
     struct slice value;
     char *label;
 };
@@ -22,6 +24,8 @@ struct secrets {
 
 /* ---- the set --------------------------------------------------------------------------------- */
 
+/* Adds a value that is not empty, unless it is present. A label other than NULL replaces the old
+ * one. */
 static void add_entry(struct secrets **set, struct bytes value, const char *label)
 {
     if (*set == NULL) {
@@ -65,6 +69,7 @@ void secrets_add(struct secrets **set, struct bytes value, const char *label)
     if (value.size > 0) {
         add_entry(set, value, label);
     }
+    /* Output is often logged line by line, so each line is also a secret. */
     while (value.size > 0) {
         const uint8_t *newline = memchr(value.data, '\n', value.size);
         const size_t size = newline != NULL ? (size_t)(newline - value.data) + 1 : value.size;
@@ -134,13 +139,15 @@ static struct escape read_escape(struct bytes text)
     return text.data[0] == '\\' ? (struct escape){text.data[1], 2} : (struct escape){0};
 }
 
-/* Returns the size of the value, or of its part before a cut, at the start of the text, or 0. */
+/* Returns how many bytes at the start of the text match the value, or 0 if they do not. The match
+ * ignores case, and may end early at a cut. If is_escaped is set, escape sequences are decoded. */
 static size_t measure_form(struct bytes text, struct bytes value, bool is_escaped)
 {
     size_t at = 0;
     for (size_t i = 0; i < value.size; i++) {
         const struct bytes rest = skip(text, at);
         const struct escape escape = is_escaped ? read_escape(rest) : (struct escape){0};
+        /* A mark that the value itself has at this position is not a cut. */
         const bool is_cut = rest.size == 0 ||
                             (starts_with(rest, CUT_MARK) && !starts_with(skip(value, i), CUT_MARK));
         if (is_cut && i >= PART_BYTES_MIN) {
@@ -156,19 +163,23 @@ static size_t measure_form(struct bytes text, struct bytes value, bool is_escape
     return at;
 }
 
-/* The literal form is tried separately, because a value can contain what looks like an escape. */
+/* Like measure_form(), for either form. The literal form is tried separately, because a value can
+ * contain what looks like an escape. */
 static size_t measure(struct bytes text, struct bytes value)
 {
     const size_t size = measure_form(text, value, false);
     return size > 0 ? size : measure_form(text, value, true);
 }
 
-/* Like measure(), for a value whose start has been cut off. */
+/* Like measure(), for a value whose start has been cut off. Tries each position in the value at
+ * which the first PART_BYTES_MIN bytes of the text occur. */
 static size_t measure_remainder(struct bytes text, struct bytes value)
 {
+    if (text.size < PART_BYTES_MIN) {
+        return 0;
+    }
     const uint8_t *start;
-    while (text.size >= PART_BYTES_MIN &&
-           (start = memmem(value.data, value.size, text.data, PART_BYTES_MIN)) != NULL) {
+    while ((start = memmem(value.data, value.size, text.data, PART_BYTES_MIN)) != NULL) {
         value = skip(value, (size_t)(start - value.data));
         const size_t size = measure(text, value);
         if (size > 0) {
@@ -179,7 +190,8 @@ static size_t measure_remainder(struct bytes text, struct bytes value)
     return 0;
 }
 
-/* A run of periods, as in a progress bar, counts once, because each cut costs a search of all
+/* Returns true if the offset is the start of the text or directly follows CUT_MARK. A run of
+ * periods, as in a progress bar, counts only at its end, because each cut costs a search of all
  * values. */
 static bool follows_cut(struct bytes text, size_t offset)
 {
@@ -188,6 +200,7 @@ static bool follows_cut(struct bytes text, size_t offset)
                            starts_with(skip(text, offset - mark), CUT_MARK));
 }
 
+/* Tries each secret in a list of by_initial at the offset, and updates *best if one is longer. */
 static void match_initial(const struct secret *first, struct bytes text, size_t offset,
                           struct secret_match *best)
 {
@@ -208,6 +221,7 @@ struct secret_match secrets_match(const struct secrets *set, struct bytes text, 
         return best;
     }
     match_initial(set->by_initial[tolower(text.data[offset])], text, offset, &best);
+    /* The first byte of a secret may itself be escaped. */
     const struct escape escape = read_escape(skip(text, offset));
     if (escape.size_bytes > 0) {
         match_initial(set->by_initial[tolower(escape.byte)], text, offset, &best);
@@ -222,6 +236,8 @@ struct secret_match secrets_match(const struct secrets *set, struct bytes text, 
     }
     return best;
 }
+
+/* ---- masking --------------------------------------------------------------------------------- */
 
 void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out)
 {
@@ -242,8 +258,9 @@ void secrets_append_line(struct bytes text, const struct secrets *secrets, char 
     static const char mask[] = "<secret>", ellipsis[] = "...";
     size_t size = strlen(out), at = 0;
     while (at < text.size) {
-        size_t hidden = secrets_match(secrets, text, at).size_bytes;
-        if (size + (hidden > 0 ? strlen(mask) : 1) >= capacity) {
+        size_t secret_bytes = secrets_match(secrets, text, at).size_bytes;
+        if (size + (secret_bytes > 0 ? strlen(mask) : 1) >= capacity) {
+            /* The line is full. The ellipsis replaces its end, without splitting a character. */
             size -= strlen(ellipsis);
             while (size > 0 && (out[size] & 0xc0) == 0x80) { /* UTF-8 continuation byte */
                 size--;
@@ -251,10 +268,10 @@ void secrets_append_line(struct bytes text, const struct secrets *secrets, char 
             memcpy(out + size, ellipsis, sizeof ellipsis);
             return;
         }
-        if (hidden > 0) {
+        if (secret_bytes > 0) {
             memcpy(out + size, mask, sizeof mask);
             size += strlen(mask);
-            at += hidden;
+            at += secret_bytes;
         } else {
             uint8_t byte = text.data[at++];
             out[size++] = (char)(byte < ' ' || byte == 0x7f ? ' ' : byte);

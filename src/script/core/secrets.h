@@ -1,4 +1,5 @@
-/* The referenced values of an app, and their masking in text that leaves the app.
+/* The secrets of an app, which are the values that the references in its settings resolve to, and
+ * their masking in text that leaves the app.
  *
  * Programs rarely print a value unchanged, so these forms of it are recognized too:
  * - in another case, or with the escapes of JSON, C, SQL, a shell or a URL;
@@ -30,7 +31,7 @@ struct secret_match secrets_match(const struct secrets *set, struct bytes text, 
 void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out);
 
 /* Appends text to the string `out` as a single line, which ends with "..." if it does not fit. Each
- * occurrence of a secret becomes "<secret>". */
+ * occurrence of a secret becomes "<secret>", and each control character becomes a space. */
 void secrets_append_line(struct bytes text, const struct secrets *secrets, char *out,
                          size_t capacity);
 

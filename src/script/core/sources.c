@@ -33,7 +33,8 @@ struct source_file {
 
 static uint64_t hash_spec(const struct script_app *spec)
 {
-    /* The NULL keeps the hash equal to that of release 0.9, which shows it and saves it to disk. */
+    /* The final NULL adds one round of hashing, which keeps the hash equal to that of release 0.9.
+     * That release shows the hash and saves it to disk. */
     const char *const texts[] = {spec->path, spec->source, spec->lua_path, spec->lua_path_extra,
                                  NULL};
     uint64_t hash = XXH3_64bits_withSeed(spec->files.data, spec->files.size, spec->kind);
@@ -61,7 +62,8 @@ static enum err read_to_end(int fd, const char *path, struct buffer *out, struct
                       FILE_BYTES_MAX >> 20);
 }
 
-/* O_NONBLOCK prevents a FIFO from blocking the thread. */
+/* Reads a whole file into an empty buffer, which stays empty after a failure. O_NONBLOCK prevents a
+ * FIFO from blocking the thread. */
 static enum err read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
@@ -77,6 +79,8 @@ static enum err read_file(const char *path, struct buffer *out, struct errmsg *e
     return e;
 }
 
+/* Like read_file(), but through the host's files port if it has one, which limits the wait for a
+ * hung mount. */
 static enum err read_source(const struct sources *sources, const char *path, struct buffer *out,
                             struct errmsg *errmsg)
 {
@@ -85,7 +89,8 @@ static enum err read_source(const struct sources *sources, const char *path, str
     if (port == NULL || port->read_now == NULL) {
         return read_file(path, out, errmsg);
     }
-    /* Each specification has a distinct name, so that an app can be moved off a hung mount. */
+    /* The port remembers a hung read by this name. Each specification gets a distinct name, so that
+     * an app can be moved off a hung mount. */
     char name[SCRIPT_NAME_MAX + 32];
     snprintf(name, sizeof name, "(code %" PRIx64 " of %s)", sources->spec_hash, app->name);
     struct files_request request = {.app = name, .path = path, .label.text = "the read of "};
@@ -161,6 +166,7 @@ enum err sources_read(struct sources *sources, const char *path, struct bytes *o
     }
     struct buffer text = {0};
     enum err e = read_source(sources, path, &text, errmsg);
+    /* A failed read is also recorded, so that a reload notices when the file appears. */
     if (file != NULL && !matches_read(file, e, &text)) {
         sources->is_stale = true;
         slice_close(&file->text);
@@ -188,6 +194,7 @@ bool sources_find(const struct sources *sources, const char *path, struct bytes 
                   bool *is_from_spec)
 {
     const struct source_file *file = find_file(sources, path);
+    /* The path may come from a chunk name to which sources_compile() has added "./". */
     if (file == NULL && strncmp(path, "./", 2) == 0 && is_library_path(path + 2)) {
         file = find_file(sources, path + 2);
     }
@@ -199,14 +206,24 @@ bool sources_find(const struct sources *sources, const char *path, struct bytes 
     return true;
 }
 
-int sources_compile(lua_State *L, const char *path, struct bytes text)
+/* Returns the offset after a byte order mark and a first line that begins with "#". The newline is
+ * not skipped, so that line numbers remain correct. */
+static size_t find_code_start(struct bytes text)
 {
-    size_t start = text.size >= 3 && memcmp(text.data, "\xef\xbb\xbf", 3) == 0 ? 3 : 0;
+    static const char bom[] = "\xef\xbb\xbf";
+    const size_t bom_size = sizeof bom - 1;
+    size_t start = text.size >= bom_size && memcmp(text.data, bom, bom_size) == 0 ? bom_size : 0;
     if (start < text.size && text.data[start] == '#') {
         while (start < text.size && text.data[start] != '\n') {
             start++;
         }
     }
+    return start;
+}
+
+int sources_compile(lua_State *L, const char *path, struct bytes text)
+{
+    const size_t start = find_code_start(text);
     const char *code = start < text.size ? (const char *)text.data + start : "";
     const bool is_ambiguous = is_library_path(path) && !bytes_equal(text, embed_find(path));
     const char *name = lua_pushfstring(L, "@%s%s", is_ambiguous ? "./" : "", path);

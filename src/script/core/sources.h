@@ -36,7 +36,7 @@ void sources_close(struct sources *sources);
 enum err sources_read(struct sources *sources, const char *path, struct bytes *out,
                       struct errmsg *errmsg);
 /* Gets the contents of a file without reading it again. Returns false unless the file is in the
- * specification or has been read. */
+ * specification or its last read has succeeded. */
 bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
                   bool *is_from_spec);
 /* Compiles the contents of a file and returns the status of lua_load(). Like luaL_loadfile(),
