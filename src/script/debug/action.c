@@ -51,26 +51,38 @@ static struct bytes text_of(struct bytes value)
     return r.err == ERR_OK ? text : (struct bytes){0};
 }
 
+static bool is_subject_full(const struct action *a)
+{
+    return strlen(a->subject) >= sizeof a->subject - 1;
+}
+
+/* Adds the key of each operation of a transaction to the subject. */
 static void add_keys(struct action *a, struct bytes operations)
 {
     struct reader r = reader_of(operations);
-    for (uint32_t left = read_array(&r); left > 0 && strlen(a->subject) < sizeof a->subject - 1;
-         left--) {
+    for (uint32_t left = read_array(&r); left > 0 && !is_subject_full(a); left--) {
         action_add_subject(a, text_of(view_get(read_raw(&r), "key")));
     }
 }
 
-/* Reads the arguments and options of a command or query. */
+/* Returns true for an argument that names what is read or written. "from" and "to" are known to be
+ * keys only in the kv state machine. */
+static bool is_subject_argument(struct bytes name, bool is_kv)
+{
+    return bytes_is(name, "key") || bytes_is(name, "prefix") || bytes_is(name, "name") ||
+           (is_kv && (bytes_is(name, "from") || bytes_is(name, "to")));
+}
+
+/* Reads the arguments and options of a command or query. a->call must already be set. */
 static void describe_params(struct reader *r, struct action *a, struct action_params *out)
 {
     out->args = read_raw(r);
     out->options = read_raw(r);
-    const bool is_kv = strchr(a->call, '.') == NULL;
+    const bool is_kv = strchr(a->call, '.') == NULL; /* Other calls are "MACHINE.NAME". */
     struct reader args = reader_of(out->args);
     for (uint32_t left = read_map(&args); left > 0 && args.err == ERR_OK; left--) {
         struct bytes name = read_str_or_bin(&args, SIZE_MAX), value = read_raw(&args);
-        if (bytes_is(name, "key") || bytes_is(name, "prefix") || bytes_is(name, "name") ||
-            (is_kv && (bytes_is(name, "from") || bytes_is(name, "to")))) {
+        if (is_subject_argument(name, is_kv)) {
             action_add_subject(a, text_of(value));
         } else if (bytes_is(name, "ops") || bytes_is(name, "otherwise")) {
             add_keys(a, value);

@@ -37,8 +37,9 @@ struct action {
     const struct secrets *secrets; /* borrowed; to be masked in further text */
 };
 
+/* Appends text to the call, with secrets masked. */
 void action_add_call(struct action *a, struct bytes text);
-/* Appends a word to the subject. */
+/* Likewise for the subject, whose words are separated by spaces. */
 void action_add_subject(struct action *a, struct bytes text);
 
 /* The encoded parameters of a command or query, borrowed from the request. */

@@ -8,13 +8,14 @@
 #include "base/text.h"
 #include "script/core/app.h"
 
-/* Further errors are still counted by the script_error problem. */
+/* Limits on the records of an app. An origin is the line that has spawned a task, and it has one
+ * record per call key. Further errors are still counted by the script_error problem. */
 enum { ORIGINS_MAX = 16, KEYS_PER_ORIGIN_MAX = 16 };
 
 struct dead_task {
     uint64_t id;
     uint64_t ancestor_id; /* nearest ancestor that is still running, or 0 */
-    uint64_t call_key;
+    uint64_t call_key;    /* see struct task; 0 for none */
     struct task_location origin;
     char message[256];
 };
@@ -62,6 +63,8 @@ static bool has_room(const struct app *app, const struct task_location *origin)
     return origins < ORIGINS_MAX;
 }
 
+/* Returns true if the task redoes the work of the dead one: it has the same origin, and the same
+ * call key if both have one. */
 static bool is_replaced_by(const struct dead_task *dead, const struct task *task)
 {
     const bool have_keys = dead->call_key != 0 && task->call_key != 0;
@@ -82,6 +85,7 @@ static void remove_matching(const struct task *task,
                             bool (*matches)(const struct dead_task *, const struct task *))
 {
     struct app *app = task->app;
+    /* The last record fills the gap. Going backward ensures that it has already been tested. */
     for (uint32_t i = app->dead_tasks_count; i-- > 0;) {
         if (matches(&app->dead_tasks[i], task)) {
             app->dead_tasks[i] = app->dead_tasks[--app->dead_tasks_count];
@@ -90,12 +94,20 @@ static void remove_matching(const struct task *task,
     }
 }
 
+/* Returns true if nothing will redo the work of a task that has failed. A timer calls its function
+ * again, and a canceled task was meant to end. Unauthenticated clients and the console must not be
+ * able to leave a lasting problem. */
+static bool is_background_work(const struct task *task)
+{
+    const bool is_timer_call = task->parent != NULL && task_has(task->parent, TRAIT_TIMER);
+    return task_has(task, TRAIT_WORK) && task->canceled == ERR_OK && !is_timer_call &&
+           task->client != CLIENT_ANONYMOUS && task->client != CLIENT_CONSOLE;
+}
+
 void dead_tasks_add(const struct task *task, const char *message)
 {
     struct app *app = task->app;
-    bool is_timer_call = task->parent != NULL && task_has(task->parent, TRAIT_TIMER);
-    if (!task_has(task, TRAIT_WORK) || task->canceled != ERR_OK || is_timer_call ||
-        task->client == CLIENT_ANONYMOUS || task->client == CLIENT_CONSOLE) {
+    if (!is_background_work(task)) {
         return;
     }
     remove_matching(task, is_replaced_by);
@@ -128,6 +140,8 @@ void dead_tasks_on_finish(const struct task *task)
     if (task_has(task, TRAIT_OWNS_TIMERS) || task->canceled != ERR_OK) {
         remove_matching(task, has_ancestor);
     }
+    /* The records that remain pass to the task's parent, which is now their nearest running
+     * ancestor. */
     for (uint32_t i = 0; i < app->dead_tasks_count; i++) {
         if (has_ancestor(&app->dead_tasks[i], task)) {
             app->dead_tasks[i].ancestor_id = get_parent_id(task);

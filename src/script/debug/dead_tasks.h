@@ -18,6 +18,7 @@ void dead_tasks_on_join(const struct task *task);
 /* Removes the records of tasks that would have stopped with this scope or canceled parent. */
 void dead_tasks_on_finish(const struct task *task);
 
+/* Adds one problem for each origin that has records. */
 void dead_tasks_check_health(const struct app *app, struct problems *out);
 void dead_tasks_close(struct app *app);
 

@@ -51,7 +51,10 @@ static struct coverage_file *add_bundled(const struct app *app, const char *path
     return found;
 }
 
-static struct coverage_file *find_file(const struct app *app, const char *path)
+/* Returns the coverage file of a chunk, or NULL if it is not covered. Bundled scripts and files
+ * that the app has read from disk are added to the collection. A file from the app's specification
+ * or from the library counts only if the collection already has it. */
+static struct coverage_file *ensure_file(const struct app *app, const char *path)
 {
     struct coverage *c = app->host->options.coverage;
     if (is_bundled_path(app->path) && is_bundled_path(path)) {
@@ -66,7 +69,8 @@ static struct coverage_file *find_file(const struct app *app, const char *path)
     return text.data != NULL ? coverage_find(c, text, path) : NULL;
 }
 
-static struct counted_chunk *find_chunk(struct app *app, const char *path)
+/* Returns the app's entry for a chunk, which is created if necessary. */
+static struct counted_chunk *ensure_chunk(struct app *app, const char *path)
 {
     struct counted_chunk *chunk;
     SLIST_FOREACH (chunk, &app->line_counts, link) {
@@ -79,7 +83,7 @@ static struct counted_chunk *find_chunk(struct app *app, const char *path)
     } else {
         chunk = NEW(struct counted_chunk);
         chunk->path = alloc_string(path);
-        chunk->file = find_file(app, path);
+        chunk->file = ensure_file(app, path);
     }
     /* The next line is usually in the same chunk. */
     SLIST_INSERT_HEAD(&app->line_counts, chunk, link);
@@ -92,7 +96,7 @@ void line_counts_add(lua_State *L, lua_Debug *ar)
     if (ar->source[0] != '@') {
         return; /* not from a file */
     }
-    struct coverage_file *file = find_chunk(thread_app(L), ar->source + 1)->file;
+    struct coverage_file *file = ensure_chunk(thread_app(L), ar->source + 1)->file;
     if (file != NULL) {
         coverage_count(file, ar->currentline);
     }
@@ -101,7 +105,7 @@ void line_counts_add(lua_State *L, lua_Debug *ar)
 void line_counts_add_file(const struct app *app, const char *path)
 {
     if (app->host->options.coverage != NULL) {
-        find_file(app, path);
+        ensure_file(app, path);
     }
 }
 

@@ -24,6 +24,8 @@ struct stack_summary {
     struct task_location entry;   /* where the outermost script function is defined */
 };
 
+/* ---- locations ------------------------------------------------------------------------------- */
+
 static bool is_library_frame(const lua_Debug *frame)
 {
     return strncmp(frame->source, library_prefix, sizeof library_prefix - 1) == 0;
@@ -39,12 +41,15 @@ const char *task_info_file(const lua_Debug *frame)
     return frame->source[0] == '@' || frame->source[0] == '=' ? frame->short_src : "[string]";
 }
 
+/* A main chunk is defined at line 0, which would mean an unknown location, so the minimum is 1. */
 static void set_location(const lua_Debug *frame, int line, struct task_location *out)
 {
     text_copy(out->file, sizeof out->file, task_info_file(frame));
     out->line = line > 0 ? line : 1;
 }
 
+/* Finds the innermost line of the script at or beyond a stack level. Returns false if there is
+ * none. */
 static bool locate_from(lua_State *L, int level, struct task_location *out)
 {
     lua_Debug frame;
@@ -135,6 +140,8 @@ void task_info_locate_task(const struct task *task, struct task_location *out)
     *out = hook != NULL ? hook->origin : task->origin;
 }
 
+/* ---- call sites ------------------------------------------------------------------------------ */
+
 static uint32_t count_occurrences(const char *text, const char *part)
 {
     uint32_t count = 0;
@@ -144,7 +151,8 @@ static uint32_t count_occurrences(const char *text, const char *part)
     return count;
 }
 
-/* The calls within a library must leave room for the line of the app that uses it. */
+/* Appends a line to out->callers if it fits. Each file gets only CALLERS_PER_FILE lines, so that
+ * the calls within a module leave room for the line of the app that uses it. */
 static void add_caller(const char *file, const char *line, struct script_call_site *out)
 {
     const size_t size = strlen(out->callers);
@@ -191,6 +199,7 @@ void script_host_call_site(const struct script_host *host, struct script_call_si
         for (int level = 0; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
             lua_getinfo(L, "Slt", &frame);
             add_site_frame(&frame, out);
+            /* The outermost Lua function is visited last, and so decides. */
             if (frame.what[0] != 'C') {
                 has_lost_entry = frame.istailcall;
             }
@@ -199,10 +208,14 @@ void script_host_call_site(const struct script_host *host, struct script_call_si
     if (out->is_library && task->origin.line != 0) {
         snprintf(out->line, sizeof out->line, "%s:%d", task->origin.file, task->origin.line);
     }
+    /* The function that the tail call has replaced may have been the script's, so the call cannot
+     * be attributed to the library. */
     if (has_lost_entry) {
         out->is_library = false;
     }
 }
+
+/* ---- descriptions of tasks ------------------------------------------------------------------- */
 
 /* Formats a library function as "MODULE.NAME". */
 static void format_call(const lua_Debug *frame, char out[TASK_WHERE_MAX])
@@ -212,7 +225,10 @@ static void format_call(const lua_Debug *frame, char out[TASK_WHERE_MAX])
     snprintf(out, TASK_WHERE_MAX, "%.*s.%s", (int)strcspn(module, "."), module, name);
 }
 
-static void add_frame(const lua_Debug *frame, struct stack_summary *s)
+/* Updates the locations and the call with the next outer frame. Until a line of the script has been
+ * found, each named library function replaces the call, so the one that the script called remains.
+ * A C function counts only if no other call is known. */
+static void summarize_frame(const lua_Debug *frame, struct stack_summary *s)
 {
     if (is_script_frame(frame)) {
         set_location(frame, frame->linedefined, &s->entry);
@@ -226,17 +242,22 @@ static void add_frame(const lua_Debug *frame, struct stack_summary *s)
             snprintf(s->call, sizeof s->call, "%s", frame->name);
         }
     }
+}
+
+/* Appends a line for the frame, unless it has neither a line number nor a name. */
+static void add_traceback_line(const lua_Debug *frame, struct buffer *traceback)
+{
     if (frame->currentline > 0) {
-        buffer_add_format(&s->traceback, "%s:%d", task_info_file(frame), frame->currentline);
+        buffer_add_format(traceback, "%s:%d", task_info_file(frame), frame->currentline);
     } else if (frame->name != NULL) {
-        buffer_add_format(&s->traceback, "[C]");
+        buffer_add_format(traceback, "[C]");
     } else {
         return;
     }
     if (frame->name != NULL) {
-        buffer_add_format(&s->traceback, ": in '%.64s'", frame->name);
+        buffer_add_format(traceback, ": in '%.64s'", frame->name);
     }
-    buffer_add_u8(&s->traceback, '\n');
+    buffer_add_u8(traceback, '\n');
 }
 
 static void summarize_stack(const struct task *task, struct stack_summary *s)
@@ -250,7 +271,8 @@ static void summarize_stack(const struct task *task, struct stack_summary *s)
                 return;
             }
             lua_getinfo(L, "Sln", &frame);
-            add_frame(&frame, s);
+            summarize_frame(&frame, s);
+            add_traceback_line(&frame, &s->traceback);
         }
     }
 }
@@ -269,18 +291,13 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
     return s->call[0] != 0 ? s->call : "unknown";
 }
 
-/* Returns true for a task that the library runs for itself, such as the renewal of a lease. A task
- * of the script has none of its lines on the stack after a tail call, so that test is not enough. */
+/* Returns true for a task that the library runs for itself, such as the renewal of a lease. The
+ * role is tested too, because a task of the script also has none of its lines on the stack after a
+ * tail call. */
 static bool is_internal(const struct task *task, const struct stack_summary *s)
 {
     return (task->role == TASK_HELPER || task->role == TASK_KEEPER || task->role == TASK_READER) &&
            s->current.line == 0 && task->wait == NULL;
-}
-
-static void put_text(struct buffer *out, const char *key, const char *text)
-{
-    write_text(out, key);
-    write_text(out, text);
 }
 
 static void put_optional(struct buffer *out, const char *key, bool is_present, uint64_t number)
@@ -299,7 +316,7 @@ static void put_location(struct buffer *out, const char *key, const struct task_
     if (location->line != 0) {
         snprintf(text, sizeof text, "%s:%d", location->file, location->line);
     }
-    put_text(out, key, text);
+    write_text_field(out, key, text);
 }
 
 void task_info_write(const struct task *task, struct buffer *out)
@@ -310,25 +327,22 @@ void task_info_write(const struct task *task, struct buffer *out)
     summarize_stack(task, &stack);
     const struct span *span = task->wait != NULL ? task->wait : task->request;
     struct open_map map = map_begin(out);
-    write_text(out, "id");
-    write_u64(out, task->id);
+    write_u64_field(out, "id", task->id);
     put_optional(out, "parent", task->parent != NULL, task->parent != NULL ? task->parent->id : 0);
-    put_text(out, "app", task->app->name);
-    put_text(out, "kind", task_roles[task->role].kind);
-    put_text(out, "label", task->where);
+    write_text_field(out, "app", task->app->name);
+    write_text_field(out, "kind", task_roles[task->role].kind);
+    write_text_field(out, "label", task->where);
     put_location(out, "origin", task->origin.line != 0 ? &task->origin : &stack.entry);
-    put_text(out, "wait", describe_wait(task, &stack));
-    put_text(out, "target", span != NULL ? span->what.subject : "");
+    write_text_field(out, "wait", describe_wait(task, &stack));
+    write_text_field(out, "target", span != NULL ? span->what.subject : "");
     write_bool_field(out, "internal", is_internal(task, &stack));
     put_location(out, "location", &stack.current);
-    put_text(out, "traceback", buffer_text(&stack.traceback));
-    write_text(out, "age_ms");
-    write_u64(out, (now_us - task->created_us) / US_PER_MS);
-    put_optional(out, "wait_ms", task->state == TASK_WAITING,
-                 (now_us - (span != NULL ? span->started_us : task->waiting_since_us)) / US_PER_MS);
+    write_text_field(out, "traceback", buffer_text(&stack.traceback));
+    write_u64_field(out, "age_ms", (now_us - task->created_us) / US_PER_MS);
+    const uint64_t since_us = span != NULL ? span->started_us : task->waiting_since_us;
+    put_optional(out, "wait_ms", task->state == TASK_WAITING, (now_us - since_us) / US_PER_MS);
     put_optional(out, "due_ms", deadline_is_set(&task->alarm), due_us / US_PER_MS);
-    write_text(out, "canceled");
-    write_bool(out, task->canceled != ERR_OK);
+    write_bool_field(out, "canceled", task->canceled != ERR_OK);
     map_end(map);
     buffer_close(&stack.traceback);
 }

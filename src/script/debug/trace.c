@@ -24,9 +24,11 @@ enum {
 };
 
 struct trace_record {
-    TAILQ_ENTRY(trace_record) link, group_link;
-    UT_hash_handle hh; /* in trace.latest until the subject occurs again */
-    uint64_t seq, time_us, duration_us, count, index;
+    TAILQ_ENTRY(trace_record) link;       /* in trace.records */
+    TAILQ_ENTRY(trace_record) group_link; /* in group.latest or group.superseded */
+    UT_hash_handle hh;                    /* in trace.latest until the subject occurs again */
+    uint64_t seq;                         /* position in the trace, from 1 */
+    uint64_t time_us, duration_us, count, index; /* see struct trace_entry */
     /* The last two fields are the hash key, whose size is hh.keylen. */
     struct group *group;
     char subject[];
@@ -36,10 +38,12 @@ TAILQ_HEAD(record_list, trace_record);
 struct group {
     UT_hash_handle hh;
     struct traced_app *app;
-    struct record_list latest, superseded; /* oldest first */
-    size_t size_bytes;                     /* total size of its records */
-    uint64_t last_seq;
-    uint64_t window_end_us, window_count, window_seq; /* window_seq precedes the window's records */
+    /* The newest record of each subject, and the earlier ones (rule 3). Both are oldest first. */
+    struct record_list latest, superseded;
+    size_t size_bytes; /* total size of its records */
+    uint64_t last_seq; /* its newest record */
+    /* The current window of rule 1: its end, the number of its records, and the seq before them. */
+    uint64_t window_end_us, window_count, window_seq;
     uint8_t key[]; /* the result of write_head(), and one byte for the class of the subjects */
 };
 
@@ -51,12 +55,13 @@ struct traced_app {
 };
 
 struct trace {
-    struct record_list records; /* ordered by seq */
-    struct trace_record *latest;
+    struct record_list records;  /* ordered by seq */
+    struct trace_record *latest; /* hash table of the newest record per group and subject */
     struct group *groups;
     struct traced_app *apps;
     size_t size_bytes, bytes_max;
-    uint64_t last_seq, read_seq;
+    uint64_t last_seq;
+    uint64_t read_seq;   /* records up to this one may have been read, and must not change */
     uint64_t generation; /* changes when records are freed, which invalidates every trace_run */
     struct buffer key;   /* scratch space */
 };
@@ -71,6 +76,8 @@ struct trace *trace_new(size_t bytes_max)
 
 /* ---- encoding -------------------------------------------------------------------------------- */
 
+/* Writes the start of an encoded entry, which all records of a group share. write_tail() writes the
+ * rest. */
 static void write_head(const struct trace_entry *entry, struct buffer *out)
 {
     write_array(out, ENTRY_FIELDS);
@@ -109,6 +116,7 @@ static void read_entry(struct reader *r, struct trace_entry *out)
 
 /* ---- discarding ------------------------------------------------------------------------------ */
 
+/* Frees the oldest records in one of the group's lists until the group has at most level_bytes. */
 static void trim_list(struct trace *t, struct group *g, struct record_list *list,
                       size_t level_bytes)
 {
@@ -129,7 +137,8 @@ static void trim_list(struct trace *t, struct group *g, struct record_list *list
     }
 }
 
-/* Cuts a group down to a level, and frees it if it becomes empty. */
+/* Frees records until the group has at most level_bytes, and frees the group if it becomes
+ * empty. */
 static void trim_group(struct trace *t, struct group *g, size_t level_bytes)
 {
     trim_list(t, g, &g->superseded, level_bytes);
@@ -143,10 +152,12 @@ static void trim_group(struct trace *t, struct group *g, size_t level_bytes)
     }
 }
 
-/* Returns true if the group has no record in the most recent part of the trace. */
+/* Returns true if the group has no record in the most recent part of the trace, which is
+ * 1/IDLE_DIVISOR of the records that the trace can hold. */
 static bool is_idle(const struct trace *t, const struct group *g)
 {
-    return t->last_seq - g->last_seq > t->bytes_max / sizeof(struct trace_record) / IDLE_DIVISOR;
+    const size_t records_max = t->bytes_max / sizeof(struct trace_record);
+    return t->last_seq - g->last_seq > records_max / IDLE_DIVISOR;
 }
 
 /* Cuts the groups, oldest first, down to a level until the trace has the target size. */
@@ -162,7 +173,8 @@ static void trim_groups(struct trace *t, bool only_idle, size_t level_bytes, siz
     }
 }
 
-/* Frees a batch of records, which amortizes the search for the largest group. */
+/* Applies rule 2 of trace.h. Frees a thirty-second of the trace at a time, which amortizes the
+ * search for the largest group. */
 static void make_room(struct trace *t)
 {
     const size_t target_bytes = t->bytes_max - t->bytes_max / 32;
@@ -249,8 +261,9 @@ static struct traced_app *ensure_app(struct trace *t, struct bytes name)
     return app;
 }
 
-/* Hashes the directories of a subject up to its first digit, and whether there is a digit. The
- * number of classes is limited, so random subjects cannot crowd out the other sites. */
+/* Returns the class of a subject, which is equal for similar subjects. It hashes the text up to the
+ * last "/" or ":" before the first digit, and adds 1 if there is a digit. The number of classes is
+ * limited, so random subjects cannot crowd out the other sites. */
 static uint8_t classify_subject(struct bytes subject)
 {
     unsigned hash = 0, directory_hash = 0;
@@ -288,7 +301,7 @@ bool trace_repeat(const struct trace *t, struct trace_run run, uint64_t duration
                   uint64_t now_us)
 {
     struct trace_record *r = run.record;
-    if (run.generation != t->generation) { /* The record may have been freed. */
+    if (run.generation != t->generation) { /* The run is empty, or its record may be gone. */
         return false;
     }
     const struct group *g = r->group;
@@ -312,6 +325,7 @@ static struct trace_record *add_record(struct trace *t, struct group *g,
                                .duration_us = entry->duration_us,
                                .count = entry->count,
                                .index = entry->index};
+    /* Copying the key fills in both r->group and r->subject. */
     char *key = (char *)r + offsetof(struct trace_record, group);
     memcpy(key, t->key.data, t->key.size);
     HASH_ADD_KEYPTR(hh, t->latest, key, (unsigned)t->key.size, r);
@@ -336,6 +350,7 @@ struct trace_run trace_add(struct trace *t, const struct trace_entry *entry, uin
         g->window_seq = t->last_seq;
     }
     struct trace_run run = {.generation = t->generation};
+    /* The key has the layout of the last two fields of struct trace_record. */
     buffer_clear(&t->key);
     buffer_add(&t->key, (const void *)&g, sizeof(struct group *));
     buffer_add_bytes(&t->key, entry->subject);
@@ -377,6 +392,8 @@ bool trace_restore(struct trace *t, struct bytes page)
         }
         struct traced_app *app = ensure_app(t, name);
         app->discarded_us = max_u64(app->discarded_us, read_u64(&r));
+        /* The loss precedes every record, so only a reader that starts at position 0 is told of
+         * it. */
         app->discarded_seq = max_u64(app->discarded_seq, 1);
     }
     return r.err == ERR_OK;
@@ -427,6 +444,8 @@ bool trace_read(struct trace *t, const char *app, uint64_t after, struct buffer 
                                              .duration_us = r->duration_us,
                                              .count = r->count,
                                              .index = r->index};
+            /* Without its last byte, which is the class, the group's key is the head of the
+             * entry. */
             buffer_add(&items, r->group->key, r->group->hh.keylen - 1);
             write_tail(&tail, &items);
             count++;
