@@ -17,9 +17,21 @@
 #include "script/tasks/span.h"
 #include "wire/writer.h"
 
+/* Returns how long before the expiry of the lease its tasks are killed. */
 static uint64_t margin_us(const struct script_host *host)
 {
     return host->options.limits.lease_margin_us;
+}
+
+/* Returns how long before the expiry of the lease its tasks are canceled. */
+static uint64_t notice_us(const struct script_host *host)
+{
+    return 2 * margin_us(host);
+}
+
+static bool may_app_lead(const struct app *app)
+{
+    return app->phase == APP_LIVE || app->phase == APP_PAUSED;
 }
 
 static bool is_lease_valid_at(const struct script_view *view, uint64_t time_us)
@@ -52,8 +64,7 @@ bool lead_is_lost(struct script_host *host, uint64_t token)
 {
     struct script_view view;
     inbox_view(&host->inbox, &view);
-    return view.token != token ||
-           !is_lease_valid_at(&view, host_now_us(host) + 2 * margin_us(host));
+    return view.token != token || !is_lease_valid_at(&view, host_now_us(host) + notice_us(host));
 }
 
 bool lead_is_valid(struct script_host *host, uint64_t token)
@@ -75,12 +86,13 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token)
 
 /* ---- ended tenures --------------------------------------------------------------------------- */
 
-/* A function that has returned does not start again, so the app may keep using its fence. */
+/* Returns true if the fence of the hook's latest tenure is still valid. A function that has
+ * returned does not start again during this leadership, so the app may keep using its fence. */
 static bool has_open_tenure(const struct hook *hook)
 {
     const struct lead *lead = &hook->lead;
-    return lead->tasks > 0 || (lead->done_token == hook->app->host->leadership.token &&
-                               hook->app->phase <= APP_PAUSED);
+    const bool is_done = lead->done_token == hook->app->host->leadership.token;
+    return lead->tasks > 0 || (is_done && may_app_lead(hook->app));
 }
 
 struct hook *lead_find_open_tenure(const struct script_host *host, uint64_t tenure)
@@ -123,8 +135,9 @@ static uint32_t write_open_tenures(const struct script_host *host, struct buffer
     return count;
 }
 
-/* Returns true if no write of an ended tenure can still be applied. Otherwise, lead_on_reply() will
- * wake the hooks. All hooks wait, because a new version of an app may have renamed its work. */
+/* Tells the node which tenures are still open, if one has ended since the last report. Returns true
+ * if no write of an ended tenure can still be applied. Otherwise, lead_on_reply() will wake the
+ * hooks. All hooks wait, because a new version of an app may have renamed its work. */
 static bool settle_ended_tenures(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
@@ -164,7 +177,8 @@ void lead_on_reply(struct script_host *host, uint64_t id, enum err err)
 
 /* ---- cleanup commands ------------------------------------------------------------------------ */
 
-/* The result is nonzero, and the same in every node process. */
+/* The result is the same in every node process. As a group of cleanup commands (port/process.h), it
+ * must be nonzero and less than 2^62. */
 static uint64_t hash_name(const char *name)
 {
     return XXH64(name, strlen(name), 0) >> 2 | 1;
@@ -223,8 +237,9 @@ static const struct task *find_cleaner(const struct hook *hook)
     return NULL;
 }
 
-/* The group covers the whole app, because a new version may have renamed its work. Once this
- * generation has led, the group has only its own commands, which have cleaners. */
+/* Returns true if an earlier generation or node process has left a cleanup command of the app
+ * unfinished. The group covers the whole app, because a new version may have renamed its work. Once
+ * this generation has led, the group has only its own commands, which have cleaners. */
 static bool has_inherited_cleanup(const struct app *app)
 {
     const struct process_port *port = app->host->options.processes;
@@ -245,7 +260,7 @@ void lead_schedule(struct hook *hook)
     struct lead *lead = &hook->lead;
     lead->start.fire = on_start;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
-        hook->state != HOOK_ON || hook->app->phase > APP_PAUSED) {
+        hook->state != HOOK_ON || !may_app_lead(hook->app)) {
         return;
     }
     if (lead->settle_us > 0) {
@@ -275,7 +290,7 @@ static bool push_wrapper(lua_State *L)
     return false;
 }
 
-/* Runs under app_protect(). */
+/* Spawns fn(handle), or wrapper(name, fn, handle) for declared work. Runs under app_protect(). */
 static int start_tenure(lua_State *L)
 {
     struct hook *hook = lua_touserdata(L, 1);
@@ -314,7 +329,8 @@ static bool has_running_predecessor(const struct hook *hook)
     return false;
 }
 
-/* The app manager decides whether another node should try (apps/leadership/rule.lua). */
+/* Records a failed tenure for the app manager, which decides whether another node should try
+ * (apps/leadership/rule.lua). */
 static void note_failure(struct hook *hook, struct task_stalls stalls)
 {
     struct lead *lead = &hook->lead;
@@ -324,6 +340,7 @@ static void note_failure(struct hook *hook, struct task_stalls stalls)
     manager_notify(hook->app->host);
 }
 
+/* Schedules the next tenure. note_failure() must have recorded the failure. */
 static void retry_later(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
@@ -353,6 +370,8 @@ static bool wait_for_cleanup(struct hook *hook)
         return false;
     }
     uint64_t now_us = host_now_us(host);
+    /* An awaited cleaner has a time limit of its own, so PATIENCE_US counts only once it is
+     * overdue. */
     if (lead->blocked_us == 0 || (cleaner != NULL && cleaner->cleaner.is_awaited)) {
         lead->blocked_us = now_us;
     }
@@ -365,6 +384,7 @@ static bool wait_for_cleanup(struct hook *hook)
     uncaught_handle(hook->app, NULL, where,
                     "cannot start the work: a cleanup command of an earlier run has not finished",
                     NULL, ++hook->errors);
+    /* The failure counts as a tenure of length 0, so the delay before a retry keeps growing. */
     hook->call_start_us = now_us;
     note_failure(hook, (struct task_stalls){0});
     retry_later(hook);
@@ -389,6 +409,7 @@ void lead_dispatch(struct hook *hook)
     if (!settle_ended_tenures(host)) {
         return;
     }
+    /* A new leadership starts without the failures of the previous one. */
     if (lead->token != host->leadership.token) {
         lead->retry_us = LEAD_RETRY_US;
         lead->failed_us = 0;
@@ -421,12 +442,14 @@ static void step_down(struct script_host *host)
     request_send(host, "step_down", &params);
 }
 
+/* Records a failed tenure, and carries out `action`. */
 static void handle_failure(struct hook *hook, enum lead_on_error action, struct task_stalls stalls)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     note_failure(hook, stalls);
-    /* The app manager paces the elections for the apps that it manages. */
+    /* The app manager paces the elections for the apps that it manages. Their work is retried here
+     * until the manager moves the leadership. */
     bool is_managed = host->manager != NULL && hook->app->kind != SCRIPT_APP_EVAL;
     if (action == LEAD_STOP) {
         hook->state = HOOK_OFF;
@@ -439,6 +462,14 @@ static void handle_failure(struct hook *hook, enum lead_on_error action, struct 
     }
 }
 
+/* Returns true if the tenure has ended because of an error in one of its tasks, and not because it
+ * was stopped. The error of a descendant also reaches the tenure as a cancellation. */
+static bool has_failed_by_itself(const struct task *task)
+{
+    return task->outcome != TASK_WAS_CANCELED &&
+           (task->canceled == ERR_OK || task->ending.fault == FAULT_DESCENDANT);
+}
+
 void lead_on_finished(struct hook *hook, const struct task *task)
 {
     struct lead *lead = &hook->lead;
@@ -449,8 +480,7 @@ void lead_on_finished(struct hook *hook, const struct task *task)
         }
     } else if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
-    } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
-               (task->canceled == ERR_OK || task->ending.fault == FAULT_DESCENDANT)) {
+    } else if (hook->state == HOOK_ON && has_failed_by_itself(task)) {
         handle_failure(hook, lead->on_error, task->stalls);
     } else {
         lead->failed_us = 0; /* A tenure that was stopped does not await a retry. */
@@ -465,7 +495,8 @@ void lead_release(struct hook *hook)
     hook->lead.has_released = true;
     hook->lead.done_token = 0; /* The function may have returned. */
     lead_stop(hook, "the leadership was released");
-    /* The manager would conclude that a tenure that is still cleaning up has recovered. */
+    /* If the call is still cleaning up, lead_on_finished() records the failure. A manager that saw
+     * the call running after its failure would conclude that the work had recovered. */
     if (hook->call == NULL) {
         handle_failure(hook, LEAD_STEP_DOWN, (struct task_stalls){0});
     }
@@ -535,6 +566,8 @@ void lead_stop(struct hook *hook, const char *reason)
 
 /* ---- leadership changes ---------------------------------------------------------------------- */
 
+/* Cancels all leader-only work, and its scheduled starts. `planned` means that the lease is still
+ * being renewed, as in a transfer, so the work gets its full grace period. */
 static void cancel_all(struct script_host *host, const char *reason, bool planned)
 {
     struct hook *hook;
@@ -591,7 +624,8 @@ static void on_leadership_gained(struct script_host *host)
     }
 }
 
-/* Schedules the next lease check shortly before expiry. */
+/* Schedules the next lease check for the time at which the work must be canceled. Once that time
+ * has passed, a leader checks periodically. */
 static void arm_lease_timer(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
@@ -601,10 +635,9 @@ static void arm_lease_timer(struct script_host *host)
         return;
     }
     uint64_t now_us = host_now_us(host);
-    uint64_t notice_us = 2 * margin_us(host);
-    uint64_t check_us = view->lease_until_us > notice_us ? view->lease_until_us - notice_us : 0;
-    if (check_us <= now_us) {
-        check_us = now_us + margin_us(host);
+    uint64_t check_us = now_us + margin_us(host);
+    if (is_lease_valid_at(view, now_us + notice_us(host))) {
+        check_us = view->lease_until_us - notice_us(host);
     }
     deadline_set(&host->deadlines, &l->lease_timer, check_us);
 }
@@ -640,23 +673,33 @@ static void report_lapse(struct script_host *host)
     buffer_close(&fields);
 }
 
-void lead_update(struct script_host *host)
+/* Ends what belongs to an earlier token: a transfer, and the gauges that leader-only work has
+ * opened. */
+static void note_token(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     const struct script_view *view = &host->view;
-    bool is_leader = view->role == SCRIPT_LEADER && view->leader_ready && view->token != 0;
     if (l->ended_token != 0 && view->token != 0 && view->token != l->ended_token) {
-        l->ended_token = 0; /* a new token supersedes the transfer */
+        l->ended_token = 0;
     }
     if (view->token != l->view_token) {
         l->view_token = view->token;
         metrics_end_holder(host, METRIC_LEADER);
     }
-    uint64_t needed_us = host_now_us(host) + 2 * margin_us(host);
+}
+
+void lead_update(struct script_host *host)
+{
+    struct leadership *l = &host->leadership;
+    const struct script_view *view = &host->view;
+    note_token(host);
+    bool is_leader = view->role == SCRIPT_LEADER && view->leader_ready && view->token != 0;
+    uint64_t needed_us = host_now_us(host) + notice_us(host);
     bool leased = is_lease_valid_at(view, needed_us);
     bool may_work = is_leader && leased && view->token != l->ended_token;
     if (l->active && (!may_work || view->token != l->token)) {
-        /* After a long pause, the node may already be a follower, whose view has no lease. */
+        /* The last valid lease shows whether this is a lapse. The view cannot, because after a long
+         * pause the node may already be a follower, whose view has no lease. */
         if (l->lease_until_us <= needed_us && l->tasks > 0) {
             report_lapse(host);
         }
@@ -666,8 +709,9 @@ void lead_update(struct script_host *host)
     if (leased) {
         l->lease_until_us = view->lease_until_us;
     }
+    /* Work that is stopping for a transfer has its full grace period only while the lease lasts. */
     if (!l->active && l->tasks > 0 && !leased) {
-        cancel_all(host, reason_lease_expired, false); /* during a leadership transfer */
+        cancel_all(host, reason_lease_expired, false);
     }
     if (!l->active && may_work && !host->shutting_down) {
         on_leadership_gained(host);

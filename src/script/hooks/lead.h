@@ -50,6 +50,7 @@ struct leadership {
     void (*on_task_end)(struct task *task);   /* for such a task, or an awaited cleaner */
 };
 
+/* What follows a failed tenure: another one on this node, an election, or nothing. */
 enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
 /* State of a while_leader hook's work. */
@@ -67,12 +68,12 @@ struct lead {
     uint64_t grace_us;
     uint64_t settle_us;
     enum lead_on_error on_error;
-    bool is_declared;    /* see app_is_declaring() */
-    uint64_t done_token; /* the hook must not run again with this fencing token */
-    uint64_t token;      /* token of the current or last tenure */
-    uint64_t tenure;     /* number of that tenure */
-    uint64_t scope;      /* process scope of that tenure */
-    uint64_t term;
+    bool is_declared;         /* see app_is_declaring() */
+    uint64_t done_token;      /* the hook must not run again with this fencing token */
+    uint64_t token;           /* token of the current or last tenure */
+    uint64_t tenure;          /* number of that tenure */
+    uint64_t scope;           /* process scope of that tenure */
+    uint64_t term;            /* term of that tenure */
     uint64_t blocked_us;      /* start of the wait for cleanup without a known limit, or 0 */
     uint64_t retry_us;        /* delay after the next failure */
     uint64_t failed_us;       /* end of the last tenure that failed, or 0 after a stop */
@@ -117,6 +118,7 @@ void lead_resume_work(struct script_host *host);
 void lead_hurry_work(struct script_host *host);
 /* Schedules a newly registered while_leader hook if this node is the leader. */
 void lead_schedule(struct hook *hook);
+/* Cancels the hook's tenure with its full grace period, and any start that is scheduled. */
 void lead_stop(struct hook *hook, const char *reason);
 /* Starts the callback if it is due. */
 void lead_dispatch(struct hook *hook);
@@ -128,10 +130,11 @@ void lead_on_finished(struct hook *hook, const struct task *task);
 enum err lead_returned_code(const struct hook *hook);
 enum lead_state lead_state(const struct hook *hook);
 const char *lead_state_name(enum lead_state state);
-/* Returns true if the token is current and the lease has not expired. */
+/* Returns true if lead_stop_reason() finds no reason to stop. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
-/* Returns true if the token is not current, or so little is left of the lease that the work is canceled.
- * A transfer in progress is no loss. */
+/* Returns true if the token is not current, or so little is left of the lease that the work is
+ * canceled. That is one safety margin before lead_is_valid() turns false. A transfer in progress is
+ * no loss. */
 bool lead_is_lost(struct script_host *host, uint64_t token);
 /* Returns the hook of a tenure whose fence is still valid, or NULL. */
 struct hook *lead_find_open_tenure(const struct script_host *host, uint64_t tenure);
@@ -143,8 +146,8 @@ const char *lead_stop_reason(struct script_host *host, uint64_t token);
 /* Like lead_stop_reason(), but ignores a transfer in progress, during which deferred functions may
  * still run. */
 const char *lead_loss_reason(struct script_host *host, uint64_t token);
-/* Returns the time until leader-only tasks are canceled unless the lease is renewed, or 0 if
- * leadership has ended. */
+/* Returns the time until one safety margin before the lease expires, at which leader-only tasks are
+ * killed unless it is renewed. Returns 0 if lead_is_valid() is false. */
 uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
 
 /* Makes the task the cleaner of the hook's current tenure, or updates the time that it needs. */

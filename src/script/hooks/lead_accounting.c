@@ -8,7 +8,10 @@
 void lead_note_end_of_tenure(const struct hook *hook)
 {
     struct leadership *l = &hook->app->host->leadership;
-    l->has_unreported_end |= hook->lead.token == l->token;
+    /* The current token already fences the writes of a tenure with an older one. */
+    if (hook->lead.token == l->token) {
+        l->has_unreported_end = true;
+    }
 }
 
 void lead_notify_if_idle(struct script_host *host)
@@ -66,7 +69,9 @@ void lead_detach_task(struct task *task)
     ASSERT(task->lead->lead.tasks > 0);
     if (--task->lead->lead.tasks == 0) {
         lead_note_end_of_tenure(task->lead);
-        if (task->lead->lead.token != host->view.token) { /* It may have opened a gauge since. */
+        /* lead_update() has ended the leader's gauges when the token changed, but the work may have
+         * opened another one while it was unwinding. */
+        if (task->lead->lead.token != host->view.token) {
             metrics_end_holder(host, METRIC_LEADER);
         }
         wake_cleaner(task->lead);

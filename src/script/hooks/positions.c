@@ -43,6 +43,8 @@ static bool has_name_of(const struct position *p, const struct hook *hook)
            (hook->unnamed || strcmp(p->name, hook->name) == 0);
 }
 
+/* commit_filter_equal() ignores includes_rejected. A legacy position lacks the complete filter, so
+ * a named hook takes it by its name alone. */
 static bool has_filter_of(const struct position *p, const struct hook *hook)
 {
     const bool is_equal = commit_filter_equal(&p->filter, &hook->commits.filter);
@@ -52,6 +54,7 @@ static bool has_filter_of(const struct position *p, const struct hook *hook)
     return is_equal && p->filter.includes_rejected == hook->commits.filter.includes_rejected;
 }
 
+/* Returns the position that belongs to the hook, or NULL. */
 static struct position *find_position(const struct hook *hook)
 {
     struct position *p, *found = NULL;
@@ -91,6 +94,7 @@ void positions_begin_version(struct app *app)
     app->resumption.versions_count++;
 }
 
+/* The unnamed hooks of an app are numbered separately for each filter. */
 static bool shares_ordinals(const struct position *p, const struct hook *hook)
 {
     return is_of_app(p, hook->app) && commit_filter_equal(&p->filter, &hook->commits.filter);
@@ -191,10 +195,14 @@ static uint64_t claim_positions(const struct app *app)
         p = find_position(hook);
         if (p != NULL) {
             p->is_retired = false;
+            /* An ordinal does not identify a hook across versions. An unnamed hook therefore leaves
+             * its position among the remaining ones, unless it has chosen its own start. */
             const bool is_claimed = !hook->unnamed || hook->commits.from_index != 0;
             p->app_serial = is_claimed ? app->serial : 0;
         } else if (hook->unnamed && app_newest_version(app)->index != 0) {
-            /* Any of the unnamed hooks may be the new one. */
+            /* This version has added an unnamed hook, which must start after the entry that
+             * deployed it. Any of the unnamed hooks may be the new one, so none may resume later
+             * than that. */
             index = app_newest_version(app)->index + 1;
         }
     }
@@ -206,6 +214,8 @@ static uint64_t claim_positions(const struct app *app)
     return index;
 }
 
+/* Reports each unnamed hook that resumes before its own position, and may therefore repeat
+ * entries. */
 static void warn_of_repetitions(const struct app *app)
 {
     bool has_warned = false;
@@ -238,11 +248,12 @@ static void plan_resumption(struct app *app)
 {
     app->resumption.index = min_u64(app->resumption.index, claim_positions(app));
     app->resumption.is_planned = true;
-    if (app->generation > 1 || app->resumption.versions_count > 1) {
+    const bool replaces_running_version = app->generation > 1 || app->resumption.versions_count > 1;
+    if (replaces_running_version) {
         warn_of_repetitions(app);
     }
-    /* This includes the positions that stay idle. After a rollback, any of them may be the only
-     * record of where a removed hook has stopped. */
+    /* All positions of unnamed hooks move back, including those that stay idle. After a rollback,
+     * any of them may be the only record of where a removed hook has stopped. */
     struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_of_app(p, app) && p->ordinal != 0 && !p->is_retired) {
@@ -270,6 +281,7 @@ static struct position *add_position(struct hook *hook)
     return p;
 }
 
+/* Gives the hook its position, or a new one. Leaves it without one if that must wait. */
 static void attach(struct hook *hook)
 {
     if (is_handover_pending(hook->app)) {
@@ -369,8 +381,9 @@ bool positions_retire(struct script_host *host, const char *name, uint64_t oldes
 
 /* ---- the file -------------------------------------------------------------------------------- */
 
-/* Release 0.5 stored 0 or a 64-bit hash in place of the tag. Such a position outlasts any number
- * of upgrades, until a hook attaches to it. */
+/* The last field of a record is a tag, which packs the version and two flags. TAG_PRESENT keeps it
+ * nonzero. Release 0.5 stored 0 or a 64-bit hash in place of the tag. Such a position outlasts any
+ * number of upgrades, until a hook attaches to it. */
 enum { TAG_PRESENT = 1, TAG_INCLUDES_REJECTED = 2, TAG_VERSION_SHIFT = 2 };
 
 static uint64_t encode_tag(const struct position *p)
@@ -391,17 +404,19 @@ static void decode_tag(uint64_t tag, struct position *p)
     }
 }
 
-/* Updates all positions from their hooks. Returns true if one is new, or if resuming at the exported
- * indexes would repeat or skip entries, or would soon cause a gap. */
+/* Updates all positions from their hooks. Returns true if resuming at the exported indexes would
+ * repeat or skip entries, or would soon cause a gap. A new position has the exported index 0, so it
+ * counts as aging. */
 static bool update_all(struct script_host *host)
 {
     bool is_outdated = host->positions.has_deliveries;
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
         update_from_hook(p);
-        is_outdated |=
-            p->next_index < p->exported_index ||
-            (p->next_index > p->exported_index && p->exported_index <= host->view.aging_index);
+        const bool would_skip = p->next_index < p->exported_index;
+        const bool has_advanced = p->next_index > p->exported_index;
+        const bool is_aging = p->exported_index <= host->view.aging_index;
+        is_outdated |= would_skip || (has_advanced && is_aging);
     }
     return is_outdated;
 }
@@ -458,8 +473,10 @@ void positions_on_saved(struct script_host *host)
 {
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
-        /* A full disk is reported, but must not stop the hooks. */
-        if (p->awaits_save && p->exported_index != 0) {
+        /* Even a failed attempt counts, because a full disk is reported but must not stop the
+         * hooks. */
+        const bool was_exported = p->exported_index != 0;
+        if (p->awaits_save && was_exported) {
             p->awaits_save = false;
             if (p->hook != NULL) {
                 hook_wake(p->hook);
@@ -468,6 +485,7 @@ void positions_on_saved(struct script_host *host)
     }
 }
 
+/* Returns a new position, which the caller owns even if the reader has failed. */
 static struct position *read_position(struct reader *r, struct commit_range *lost)
 {
     struct position *p = NEW(struct position);

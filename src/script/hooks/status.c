@@ -29,10 +29,11 @@ static void publish_buffer_take(struct script_host *host, struct buffer *content
 /* The variable part of an entry in the hook list. It has no padding, because it is compared as
  * bytes. */
 struct hook_row {
-    uint64_t order;      /* identifies the hook, and thus its names */
-    uint64_t state;      /* enum hook_state */
-    uint64_t work_state; /* enum lead_state, for HOOK_LEAD */
-    uint64_t is_running, is_failing, error_reports;
+    uint64_t order;         /* identifies the hook, and thus its names */
+    uint64_t state;         /* enum hook_state */
+    uint64_t work_state;    /* enum lead_state, for HOOK_LEAD */
+    uint64_t error_reports; /* stands in for the text of the last error */
+    uint64_t is_running, is_failing;
     uint64_t calls, errors, killed, lag, p99_us, dropped;
     struct histogram durations;
 };
@@ -67,7 +68,7 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     if (hook->kind == HOOK_LEAD) {
         write_text_field(out, "work_state", lead_state_name((enum lead_state)row.work_state));
     }
-    char origin[sizeof hook->origin.file + 16];
+    char origin[sizeof hook->origin.file + 16]; /* with room for the line number */
     snprintf(origin, sizeof origin, "%s:%d", hook->origin.file, hook->origin.line);
     write_text_field(out, "origin", origin);
     write_bool_field(out, "is_running", row.is_running != 0);
@@ -82,6 +83,7 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     write_u64_field(out, "p99_us", row.p99_us);
     write_u64_field(out, "sum_us", row.durations.sum_us);
     write_text(out, "buckets");
+    /* The extra bucket counts the durations above the last bound. */
     write_array(out, HISTOGRAM_BOUNDS + 1);
     for (unsigned i = 0; i <= HISTOGRAM_BOUNDS; i++) {
         write_u64(out, row.durations.counts[i]);
@@ -95,7 +97,7 @@ static bool is_listed(const struct hook *hook)
     return hook->app->kind != SCRIPT_APP_MANAGER;
 }
 
-/* Returns true if any row has changed since the previous call. */
+/* Rebuilds host->hook_rows. Returns true if any row has changed since the previous call. */
 static bool update_hook_rows(struct script_host *host)
 {
     struct buffer rows = {0};
@@ -141,6 +143,8 @@ static void write_text_or_nil(struct buffer *out, const char *text)
     }
 }
 
+/* Writes the fields that Lua code has added. Every app has the field "singletons", even if it is
+ * empty. */
 static void write_status_fields(struct buffer *out, const struct app *app)
 {
     bool has_singletons = false;
@@ -254,7 +258,9 @@ static void publish_problems(struct script_host *host)
         app_check_health(host->manager->app, &problems);
     }
     cleanup_problems_check_health(host, &problems);
-    const bool can_change = hooks_check_health(host, &problems) || has_open_calls ||
+    /* Some problems begin or end when time passes, without an event that would wake the host. */
+    const bool can_hooks_change = hooks_check_health(host, &problems);
+    const bool can_change = can_hooks_change || has_open_calls ||
                             problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;
@@ -267,6 +273,8 @@ static void publish_problems(struct script_host *host)
     host->published_problems = problems;
     pthread_mutex_unlock(&host->publish_lock);
 }
+
+/* ---- entry points on the script thread ------------------------------------------------------- */
 
 void status_publish(struct script_host *host)
 {

@@ -4,8 +4,8 @@
 
 #include "script/core/host.h"
 
-/* Publishes the hook list, app list and metrics to other threads. Called periodically, after the
- * last app has started, and before a reload completes. */
+/* Publishes all four lists. It is called periodically, and wherever a client may ask for the result
+ * of a change at once, as after a reload. */
 void status_publish(struct script_host *host);
 
 #endif

@@ -11,6 +11,7 @@
 #include "script/tasks/span.h"
 #include "wire/writer.h"
 
+/* Emits the "error" event. */
 static void emit_uncaught(const struct app *app, const struct uncaught *e)
 {
     if (strncmp(e->where, "hook error/", strlen("hook error/")) == 0) {
@@ -34,7 +35,8 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
         report_log_uncaught_limited(app, task, e);
         return;
     }
-    /* Everything except the log can reach the Raft log or a user who is not an administrator. */
+    /* The error of an app with secrets may contain one, so only the node's log gets the real text.
+     * Everything else can reach the Raft log or a user who is not an administrator. */
     struct uncaught public = e;
     char text[FAILURE_TEXT_BYTES];
     if (app->withheld_error != NULL) {
@@ -69,6 +71,7 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
         }
         app_set_uncaught(app, public.message, public.traceback);
     }
+    /* last_error becomes a health problem, which must not repeat the problem of a failing hook. */
     if (task == NULL || !hook_is_call_reported(task)) {
         app->last_error_us = now_us;
         snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);

@@ -13,7 +13,7 @@
 
 struct watched_prefix {
     UT_hash_handle hh;
-    uint32_t references;
+    uint32_t references; /* used only by the script thread, so it needs no lock */
     uint32_t size;
     uint8_t bytes[];
 };
@@ -33,6 +33,7 @@ void watched_prefixes_close(struct watched_prefixes *set)
 static struct watched_prefix *find(struct watched_prefixes *set, const uint8_t *data, uint32_t size)
 {
     struct watched_prefix *found;
+    /* The data of an empty key may be NULL, which must not reach memcmp(). */
     HASH_FIND(hh, set->table, size > 0 ? data : (const uint8_t *)"", size, found);
     return found;
 }
@@ -76,8 +77,10 @@ void watched_prefixes_remove(struct watched_prefixes *set, struct watched_prefix
     free(prefix);
 }
 
+/* Looks up the start of the key once for each size that is in use. The caller holds the lock. */
 static bool has_prefix_of(struct watched_prefixes *set, struct bytes key)
 {
+    /* Each iteration takes the lowest bit that is set, and then clears it. */
     for (uint64_t sizes = set->sizes; sizes != 0; sizes &= sizes - 1) {
         const uint32_t size = (uint32_t)__builtin_ctzll(sizes);
         if (size <= key.size && find(set, key.data, size) != NULL) {

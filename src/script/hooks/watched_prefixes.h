@@ -9,7 +9,8 @@
 
 #include "base/bytes.h"
 
-/* Longer prefixes are shortened to this size, which bounds the number of lookups per key. */
+/* Longer prefixes are shortened to this size, which bounds the number of lookups per key. Each
+ * size, including 0, has one of the 64 bits of `sizes`. */
 enum { WATCHED_PREFIX_BYTES_MAX = 63 };
 
 struct watched_prefix;
