@@ -12,7 +12,8 @@ static int on_step_done(lua_State *L, int status, lua_KContext ctx);
 
 /* ---- errors ---------------------------------------------------------------------------------- */
 
-/* Returns true if an error that is raised now cannot become the task's result. */
+/* Returns true if an error that is raised now cannot become the task's result. Either the task has
+ * raised one before, or it is a block that is cleaning up after the error of a descendant. */
 static bool has_earlier_error(const struct task *task)
 {
     return task->ending.result == RESULT_RAISED ||
@@ -20,7 +21,8 @@ static bool has_earlier_error(const struct task *task)
             task_is_in_deferred(task));
 }
 
-/* Message handler: saves the traceback and propagates the error. */
+/* Message handler. Saves the traceback and the line of the task's first error, and reports the
+ * errors that cannot wait for the end of the task. Returns the error unchanged. */
 static int on_error(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -37,6 +39,7 @@ static int on_error(lua_State *L)
     }
     if (!has_earlier_error(task)) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
+        /* A task that a descendant has failed keeps the line of that descendant. */
         if (task->ending.fault != FAULT_DESCENDANT) {
             task_info_locate_task(task, &task->failed_at);
         }
@@ -72,11 +75,14 @@ int ending_try(lua_State *L)
     return try_done(L, lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, try_done), 0);
 }
 
-/* Makes the error on top of the stack the task's result, unless the task has already raised one. */
+/* Makes the error on top of the stack the task's result and applies the rules of failure.h to it,
+ * unless the task has already raised one. The result is at index 2, above the message handler. */
 static void store_raised_error(lua_State *L, struct task *task)
 {
     if (task_is_in_deferred(task) && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
-        cleanup_problems_add_interruption(task); /* It can no longer start programs. */
+        /* The deferred function was cut short, because it can start no program without the
+         * lease. */
+        cleanup_problems_add_interruption(task);
     }
     if (task->ending.result == RESULT_RAISED) {
         lua_pop(L, 1);
@@ -99,6 +105,8 @@ static bool has_succeeded_so_far(const struct task *task)
 
 bool ending_awaits(const struct task *task, const struct task *child)
 {
+    /* A task that stops its repeating timers waits for one only once it is stopping, because it
+     * would never finish by itself. */
     if (task_has(child, TRAIT_REPEATS) && task_has(task, TRAIT_STOPS_TIMERS)) {
         return child->canceled != ERR_OK || child->state == TASK_RELEASING;
     }
@@ -179,8 +187,9 @@ void ending_drop_work(const struct task *task)
     if (!task_has(task, TRAIT_WORK)) {
         return;
     }
-    /* A cancellation visits parents first, so a parent that has dropped work has told its own ancestors.
-     * Repeating that for each task of a chain would take quadratic time. */
+    /* A cancellation visits parents first. If it finds a parent already marked, the ancestors of
+     * that parent are marked too, and the walk can stop. Otherwise, a chain would take quadratic
+     * time. */
     const bool is_being_canceled = task->notice == NOTICE_PENDING;
     /* A repeating timer never finishes, so stopping it or its current call drops nothing. */
     while (!task_has(task, TRAIT_REPEATS) && task->parent != NULL &&
@@ -215,6 +224,7 @@ static void save_results(lua_State *L, struct task *task)
     lua_pop(L, 1);
 }
 
+/* Step 1 after a success. Continues in on_step_done(). */
 static int await_work(lua_State *L, struct task *task)
 {
     if (task_has(task, TRAIT_REPLIES_EARLY) && task->on_finish != NULL) {
@@ -226,6 +236,7 @@ static int await_work(lua_State *L, struct task *task)
     return ending_join_work(L, task, on_step_done);
 }
 
+/* Cancels all children and waits for them, as step 1 or step 3. Continues in on_step_done(). */
 static int stop_children(lua_State *L, struct task *task, enum task_phase phase)
 {
     struct task *child;
@@ -235,7 +246,8 @@ static int stop_children(lua_State *L, struct task *task, enum task_phase phase)
     /* The deadline of an expiring leadership cannot be extended, so the children leave half of the
      * remaining time to the deferred functions. */
     uint64_t until_us = UINT64_MAX;
-    if (phase == TASK_STOPPING_CHILDREN && task->lead != NULL && task->lease_lost &&
+    const bool has_lost_leadership = task->lead != NULL && task->lease_lost;
+    if (phase == TASK_STOPPING_CHILDREN && has_lost_leadership &&
         deadline_is_set(&task->kill_deadline)) {
         until_us = host_now_us(task->app->host) / 2 + task->kill_deadline.at_us / 2;
     }
@@ -244,10 +256,12 @@ static int stop_children(lua_State *L, struct task *task, enum task_phase phase)
     return task_wait(L, until_us, on_step_done, 0);
 }
 
-/* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on
- * success]. */
+/* Moves the next deferred function from the list to TASK_DEFERRED_RUNNING, and pushes it. Returns
+ * false if none remain. Stack: [-0, +1 on success]. */
 static bool next_deferred(lua_State *L, struct task *task)
 {
+    /* A task that has never been pushed has deferred nothing. Pushing it to find that out would
+     * keep it from becoming a spare. */
     if (!task->is_referenced) {
         return false;
     }
@@ -274,7 +288,7 @@ static bool next_deferred(lua_State *L, struct task *task)
     return true;
 }
 
-/* Stack: [-0, +0]. */
+/* Returns true if a deferred function has yet to start. Stack: [-0, +0]. */
 static bool has_deferred(lua_State *L, struct task *task)
 {
     task_push(L, task);
@@ -306,7 +320,8 @@ bool ending_has_unfinished_deferred(lua_State *L, int index)
  * repeating timers, which are then the work that remains. */
 static bool must_await_work(lua_State *L, struct task *task)
 {
-    /* Such a wait would send the reply, although a later deferred function can still fail. */
+    /* A task that replies early sends its reply when it waits in step 1. Between two deferred
+     * functions that is too soon, because the later one can still fail. */
     if (task_is_in_deferred(task) && task_has(task, TRAIT_REPLIES_EARLY) && has_deferred(L, task)) {
         return false;
     }
@@ -335,8 +350,8 @@ static int on_step_done(lua_State *L, int status, lua_KContext ctx)
         if (must_await_work(L, task)) {
             return await_work(L, task);
         }
-        if (task->ending.phase < TASK_STOPPING_CHILDREN && !has_succeeded_so_far(task) &&
-            !TAILQ_EMPTY(&task->children)) {
+        const bool is_before_cleanup = task->ending.phase < TASK_STOPPING_CHILDREN;
+        if (is_before_cleanup && !has_succeeded_so_far(task) && !TAILQ_EMPTY(&task->children)) {
             return stop_children(L, task, TASK_STOPPING_CHILDREN);
         }
         if (!next_deferred(L, task)) {
@@ -349,7 +364,7 @@ static int on_step_done(lua_State *L, int status, lua_KContext ctx)
     if (task_has(task, TRAIT_JOINS_ALL) && !TAILQ_EMPTY(&task->children)) {
         return stop_children(L, task, TASK_STOPPING_REST);
     }
-    return lua_gettop(L) - 1;
+    return lua_gettop(L) - 1; /* everything above the message handler */
 }
 
 /* Applies the task's role to results that are nil or false and an error. Returns the new status. */
@@ -370,13 +385,20 @@ static int handle_returned_error(lua_State *L, struct task *task)
     return LUA_OK;
 }
 
+/* Returns true if the results are nil or false, followed by an error. Stack: [-0, +0]. */
+static bool are_results_an_error(lua_State *L)
+{
+    return lua_gettop(L) >= 3 && !lua_toboolean(L, 2) && lua_toboolean(L, 3);
+}
+
+/* Continues ending_run_task() after the task's function has ended with `status`. */
 static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 {
     const bool has_returned = status == LUA_OK || status == LUA_YIELD;
     if (has_returned && task_has(thread_app(L)->host->current, TRAIT_RAISES_RESULT)) {
         failure_convert_retry(L, 2);
     }
-    if (has_returned && lua_gettop(L) >= 3 && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
+    if (has_returned && are_results_an_error(L)) {
         luaL_checkstack(L, 4, "results");
         status = handle_returned_error(L, thread_app(L)->host->current);
     }

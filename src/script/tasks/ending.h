@@ -18,6 +18,7 @@
 
 struct task;
 
+/* The phases are compared by their order. */
 enum task_phase {
     TASK_IN_FUNCTION,
     TASK_AWAITING_WORK,     /* step 1, after a success */
@@ -26,7 +27,7 @@ enum task_phase {
     TASK_STOPPING_REST,     /* step 3 */
 };
 
-/* The children for which a task is in a wait that a cancellation does not interrupt. */
+/* The children for which a task is waiting. A cancellation does not interrupt such a wait. */
 enum task_awaited { AWAITS_NOTHING, AWAITS_WORK, AWAITS_ALL };
 
 /* The result of a task's own code, which is its function and its deferred functions. */

@@ -18,8 +18,12 @@ const char *failure_describe(const struct task *task, const char *message,
     snprintf(file, sizeof file, "%s:", task->failed_at.file);
     /* Neither a bundled script nor the line that declares the settings is at fault. */
     const struct app *app = task->app;
-    if (is_bundled_path(app->path) || (app->declared && !app->config_valid) ||
-        strstr(message, file) != NULL || strlen(message) + sizeof suffix > FAILURE_TEXT_BYTES) {
+    const bool has_invalid_settings = app->declared && !app->config_valid;
+    if (is_bundled_path(app->path) || has_invalid_settings) {
+        return message;
+    }
+    const bool names_line = strstr(message, file) != NULL;
+    if (names_line || strlen(message) + sizeof suffix > FAILURE_TEXT_BYTES) {
         return message;
     }
     snprintf(out, FAILURE_TEXT_BYTES, "%s%s", message, location_suffix(&task->failed_at, suffix));
@@ -84,6 +88,8 @@ static bool is_in_scope(const struct task *task)
     return task->parent != NULL && task_has(task->parent, TRAIT_SCOPE);
 }
 
+/* Returns true if rule 1 applies. The error of work fails the scope even if the work is being
+ * joined. */
 static bool fails_its_scope(const struct task *task)
 {
     if (!is_in_scope(task) || task->parent->canceled != ERR_OK || task_has(task, TRAIT_BLOCK) ||
@@ -124,8 +130,8 @@ static enum destination find_destination(const struct task *task)
     return belongs_to_caller(task) ? TO_NOBODY : TO_REPORT;
 }
 
-/* Pushes the value that stands for the error at index in TASK_UV_REPORTED_ERROR, where nil means
- * that there is none. Stack: [-0, +1]. */
+/* Pushes the value that stands for the error at index in TASK_UV_REPORTED_ERROR. That slot is nil
+ * if nothing has been reported, so the error nil is stored as false. Stack: [-0, +1]. */
 static void push_error_mark(lua_State *L, int index)
 {
     if (lua_isnil(L, index)) {
@@ -158,8 +164,16 @@ static void mark_reported(lua_State *L, struct task *task, struct task *final, i
         if (task == final) {
             return;
         }
+        /* If `final` is not an ancestor, it is marked after the root. */
         task = task->parent != NULL ? task->parent : final;
     }
+}
+
+/* Logs and counts an uncaught error; see uncaught_handle(). The count includes this error. */
+static void announce_uncaught(const struct task *task, const char *message, const char *traceback)
+{
+    struct app *app = task->app;
+    app->host->on_uncaught(app, task, task->where, message, traceback, app->errors + 1);
 }
 
 /* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
@@ -176,7 +190,9 @@ static void call_protected(lua_State *L, lua_CFunction fn, struct task *task, in
 /* ---- early reports --------------------------------------------------------------------------- */
 
 /* Returns true if a task that is joining a block may catch the block's error. Only C functions can
- * catch errors. The innermost function is the join, and the outermost is the task's entry point. */
+ * catch errors, so this searches its stack for one. Three kinds do not count: the innermost, which
+ * is the join, the outermost, which is the task's entry point, and ending_try(), whose caller
+ * raises again. */
 static bool may_catch(const struct task *caller)
 {
     lua_State *L = caller->L;
@@ -216,7 +232,8 @@ static struct task *find_final_task(struct task *task)
     return NULL;
 }
 
-/* Expects the task at stack index 1 and its error at index 2. */
+/* Reports an error that is certain to be uncaught, and marks it so that it is reported only once.
+ * Expects the task at stack index 1 and its error at index 2. */
 static int report_early(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
@@ -229,13 +246,13 @@ static int report_early(lua_State *L)
     mark_reported(L, task, final, 2);
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
-    task->app->host->on_uncaught(task->app, final, final->where, message, lua_tostring(L, -1),
-                                 task->app->errors + 1);
+    announce_uncaught(final, message, lua_tostring(L, -1));
     return 0;
 }
 
 void failure_before_unwind(lua_State *L, struct task *task, int index)
 {
+    /* A task that has not been told of its cancellation cannot be responding to it. */
     const bool is_unaware = task->notice == NOTICE_PENDING && !task_is_in_deferred(task);
     task->ending.is_own_error |= task->canceled == ERR_OK || is_unaware;
     call_protected(L, report_early, task, index);
@@ -246,6 +263,8 @@ void failure_before_unwind(lua_State *L, struct task *task, int index)
 /* Returns true if an error that ends the task could be handled, were it not for a cancellation. */
 static bool is_catchable(const struct task *task)
 {
+    /* The loop follows the error up through the blocks and scopes that pass it on. It ends early at
+     * a task for which failure_on_cancel() has already recorded the answer. */
     for (; task->parent != NULL && task->ending.caller == CALLER_PRESENT; task = task->parent) {
         if (!task_has(task, TRAIT_BLOCK) && !is_in_scope(task)) {
             break;
@@ -289,14 +308,17 @@ static void fail_ancestor(lua_State *L, const struct task *task, struct task *an
     task_cancel(ancestor, ERR_CANCELED, reason, task_unwind_deadline(ancestor));
 }
 
-/* The work has given up on a canceled task, for example after a timeout. A cancellation does not
- * interrupt running deferred functions, however, so it does not excuse their failure. The caller of
- * a block has an error of its own. */
+/* Returns true if the task's error fails neither its owner nor its call, because the work has given
+ * up on the task and canceled it, for example after a timeout. A cancellation does not interrupt
+ * running deferred functions, so it does not excuse their failure. A canceled block is excused
+ * even then, because its caller has an error of its own. */
 static bool is_excused(const struct task *task)
 {
     return task->canceled != ERR_OK && (task_has(task, TRAIT_BLOCK) || task->notice != NOTICE_LATE);
 }
 
+/* Fails the nearest owner above the task with the error at index, unless that owner has already
+ * failed or been canceled. The error of an owner itself spreads no further. Stack: [-0, +0]. */
 static void fail_owner(lua_State *L, const struct task *task, int index)
 {
     if (task_has(task, TRAIT_OWNER) || is_excused(task)) {
@@ -317,6 +339,7 @@ void failure_begin_call(struct task *task)
     task->call_failed = false;
 }
 
+/* Sets call_failed in all tasks with the same call_id; see failure_begin_call(). */
 static void fail_call(const struct task *failed)
 {
     if (failed->call_id == 0 || task_has(failed, TRAIT_OWNER) || is_excused(failed)) {
@@ -329,6 +352,8 @@ static void fail_call(const struct task *failed)
     }
 }
 
+/* Applies rule 4 in a superseded call. Only an owner within that call has a promotion_term, so no
+ * other one fails. Stack: [-0, +0]. */
 static void dismiss_superseded(lua_State *L, struct task *task, int index)
 {
     const int top = lua_gettop(L);
@@ -349,6 +374,7 @@ static void dismiss_superseded(lua_State *L, struct task *task, int index)
     lua_settop(L, top);
 }
 
+/* Applies rule 4 to the error at index. Stack: [-0, +0]. */
 static void report_uncaught(lua_State *L, struct task *task, int index)
 {
     if (task->outcome != TASK_WAS_KILLED && failure_is_superseded(task)) {
@@ -365,7 +391,8 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     }
     char text[FAILURE_TEXT_BYTES];
     message = failure_describe(task, message, text);
-    /* This cancels the task too, so it is not listed as dead while its owner is restarted. */
+    /* Failing the owner cancels this task too. That must precede dead_tasks_add(), so that the task
+     * is not listed as dead while its owner is restarted. */
     fail_owner(L, task, index);
     fail_call(task);
     if (task_has(task, TRAIT_STARTS_APP)) {
@@ -376,8 +403,7 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     } else {
         dead_tasks_add(task, message);
         if (!is_reported(L, task, index)) {
-            task->app->host->on_uncaught(task->app, task, task->where, message, traceback,
-                                         task->app->errors + 1);
+            announce_uncaught(task, message, traceback);
         }
     }
     lua_settop(L, top);
@@ -402,7 +428,8 @@ static bool has_only_lingered(lua_State *L, struct task *task)
     return has_cleaned_up;
 }
 
-/* Returns false if the error is left to a joining task, or if it is not an error at all. */
+/* Applies the rules of failure.h to the error at index. Returns true if it has failed a scope or
+ * was reported, and false if it is left to a joining task or dropped. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
     enum destination destination = find_destination(task);
@@ -422,8 +449,7 @@ void failure_on_later_error(lua_State *L, struct task *task, int index, const ch
     if (task_has(task, TRAIT_COLLECTED) && fails_its_scope(task)) {
         fail_scope(L, task, index);
     } else {
-        task->app->host->on_uncaught(task->app, task, task->where, report_text(L, index), traceback,
-                                     task->app->errors + 1);
+        announce_uncaught(task, report_text(L, index), traceback);
     }
 }
 

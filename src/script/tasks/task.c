@@ -31,6 +31,7 @@ void tasks_open(lua_State *L)
     lua_rawsetp(L, LUA_REGISTRYINDEX, &task_pool_key);
 }
 
+/* Like task_push(), but the task can still become a spare. Stack: [-0, +1]. */
 static bool push_anchored(lua_State *L, const struct task *task)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
@@ -111,6 +112,8 @@ bool task_is_deferred_block(const struct task *task)
     return is_part && task_is_in_deferred(task->parent) && task->canceled == ERR_OK;
 }
 
+/* Returns true if a new task is exclusive work of its own (exclusive.h), and does not merely stem
+ * from such work. */
 static bool is_exclusive_work(const struct task *task, const struct task_spec *spec)
 {
     return task_has(task, TRAIT_HOLDS_LEASE) ||
@@ -172,7 +175,8 @@ static void init_task(struct task *task, const struct task_spec *spec)
     TAILQ_INIT(&task->joiners);
 }
 
-/* Lists a new task. It starts canceled if its parent or its app is stopping. */
+/* Lists a new task and makes it ready. It starts canceled if its parent or its app is stopping, and
+ * held if it is a root of a staged app. */
 static void link_task(struct task *task)
 {
     struct app *app = task->app;
@@ -181,7 +185,9 @@ static void link_task(struct task *task)
     }
     TAILQ_INSERT_TAIL(&app->tasks, task, app_link);
     app->tasks_count++;
-    app->regular_roots_count += task->parent == NULL && !task->is_daemon;
+    if (task->parent == NULL && !task->is_daemon) {
+        app->regular_roots_count++;
+    }
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
         if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
@@ -243,24 +249,33 @@ static struct task *push_spare_task(lua_State *L, struct app *app, int slots)
     return task;
 }
 
-struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments)
+/* Raises an error if the app has reached its limit of tasks. creator may be NULL.
+ * Stack: [-0, +0]. */
+static void check_room_for_task(lua_State *L, struct app *app, const struct task *creator)
 {
-    struct app *app = thread_app(L);
-    luaL_checkstack(L, 6, "tasks");
-    /* A runaway loop in the console must leave room for the app's own tasks. */
-    uint32_t share = spec->creator != NULL && spec->creator->client == CLIENT_CONSOLE ? 2 : 1;
     const uint32_t tasks_max = app->host->options.limits.tasks_max + app->extra_tasks;
-    if (app->tasks_count >= tasks_max / share) {
+    /* A runaway loop in the console must leave room for the app's own tasks. */
+    const bool is_console = creator != NULL && creator->client == CLIENT_CONSOLE;
+    if (app->tasks_count >= (is_console ? tasks_max / 2 : tasks_max)) {
         overuse_on_limit(app, tasks_max, "tasks");
         report_raise(L, ERR_BUSY, "too many tasks");
     }
-    int slots = arguments + 8;
+}
+
+struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments)
+{
+    enum { EXTRA_SLOTS = 8 }; /* for the function, the entry point and temporary values */
+    struct app *app = thread_app(L);
+    luaL_checkstack(L, 6, "tasks");
+    check_room_for_task(L, app, spec->creator);
+    const int slots = arguments + EXTRA_SLOTS;
     const bool is_hook_call = (task_roles[spec->role].traits & TRAIT_HOOK_CALL) != 0;
     struct task *task = is_hook_call ? push_spare_task(L, app, slots) : NULL;
     if (task == NULL) {
         task = push_new_task(L, app, slots);
     }
-    /* Nothing below can raise. */
+    /* Nothing below can raise. The task goes below the function and its arguments, which then move
+     * to its thread. There, all of them are the arguments of ending_run_task(). */
     lua_insert(L, -(arguments + 2));
     lua_pushcfunction(task->L, ending_run_task);
     lua_xmove(L, task->L, arguments + 1);
@@ -319,7 +334,8 @@ static bool has_caught_at(const struct task *task, uint32_t hash)
 
 void task_check_catch(lua_State *L)
 {
-    /* The error itself proves nothing, because a message handler can replace it. */
+    /* Only the notice shows whether the caught error is the cancellation, because a message handler
+     * can replace the error value. */
     struct task *task = thread_app(L)->host->current;
     if (task == NULL || task->notice != NOTICE_RAISED) {
         return;
@@ -364,6 +380,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     struct script_host *host = task->app->host;
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
+    /* What a spawned task does after its first wait is no longer part of the app's start. */
     task->is_declaring = task_has(task, TRAIT_DECLARES);
     task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
@@ -400,6 +417,8 @@ void task_join_wait(struct task *self, struct task *other, bool handles_error)
     task_enqueue_waiter(self, &other->joiners);
 }
 
+/* Searches depth first for `waiter` among the tasks that wait for `task`, directly or indirectly. A
+ * joiner with an alarm is skipped, because its wait has a time limit. */
 static bool search_waiters(const struct task *waiter, struct task *task, uint64_t search_id)
 {
     if (task == waiter) {
@@ -459,6 +478,7 @@ void task_wake(struct task *task, enum task_wake wake)
     if (task->state != TASK_WAITING) {
         return;
     }
+    /* task_kill_overdue() gives back the time that a canceled task has lost to its children. */
     if (task->ending.awaited != AWAITS_NOTHING && task->canceled != ERR_OK) {
         uint64_t since_us = max_u64(task->waiting_since_us, task->canceled_us);
         task->delay_us += host_now_us(task->app->host) - since_us;

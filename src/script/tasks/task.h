@@ -32,6 +32,7 @@ enum task_client {
     CLIENT_COMMAND,   /* an operator command */
     CLIENT_CONSOLE,   /* an operator's code (calls/console.h) */
 };
+/* The order matters: in the states before TASK_RELEASING, the task's code has yet to finish. */
 enum task_state {
     TASK_READY,
     TASK_RUNNING,
@@ -56,6 +57,7 @@ struct task_limit {
     } kind;
     const char *reason; /* static text for the kill */
 };
+/* What has ended a wait: nothing yet, the awaited event, the time limit or a cancellation. */
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
 /* Registry keys: live tasks indexed by address, and the thread pool. */
@@ -68,12 +70,12 @@ extern const char task_exits_key;
 #define TASK_TYPE "moonkeeper.task"
 enum {
     TASK_UV_THREAD = 1,
-    TASK_UV_RESULT,
-    TASK_UV_TRACEBACK,
+    TASK_UV_RESULT,    /* the packed results, or the error */
+    TASK_UV_TRACEBACK, /* of the first error */
     TASK_UV_DEFERRED,
-    TASK_UV_CHILD_ERROR,
-    TASK_UV_REPORTED_ERROR,
-    TASK_UV_ENDED_CALL, /* links the calls of a map that have ended; see api/spawn.c */
+    TASK_UV_CHILD_ERROR,    /* see FAULT_DESCENDANT */
+    TASK_UV_REPORTED_ERROR, /* an error that must not be reported a second time */
+    TASK_UV_ENDED_CALL,     /* links the calls of a map that have ended; see api/spawn.c */
     TASK_UV_COUNT = TASK_UV_ENDED_CALL
 };
 
@@ -122,8 +124,8 @@ struct task {
     bool began_in_deferred; /* a deferred function of its parent has spawned it */
     bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
     bool has_opened_socket; /* it may own sockets (socket.h) */
-    bool holds_gauges;      /* it is a holder of series (core/metric.h) */
-    bool has_gauges;        /* it has been asked to hold one */
+    bool holds_gauges;      /* gauges opened within it end with it (core/metric.h) */
+    bool has_gauges;        /* such a gauge has actually been opened */
     bool exit_watched;      /* registered for exit notification */
     bool exit_queued;       /* on app->exited_tasks */
     TAILQ_ENTRY(task) exit_link;
@@ -148,6 +150,8 @@ struct task {
     uint64_t request_id; /* pending request, or 0 */
     /* Optional callback to cancel the request if the wait ends before the reply arrives. */
     void (*cancel_request)(struct script_host *host, uint64_t request_id);
+    /* The reply to the last request. The task owns the message, which may be NULL, and the
+     * slice. */
     enum err reply_err;
     char *reply_message;
     struct slice reply;
@@ -172,7 +176,7 @@ struct task {
     struct deadline kill_deadline; /* time at which `limit` expires */
     struct deadline pause_check;   /* see task_check_pause() */
     struct task_limit limit;
-    bool overdue;           /* the deadline was extended because of the children */
+    bool overdue;           /* it has had its one extension; see task_kill_overdue() */
     uint64_t delay_us;      /* time spent waiting for the children since the cancellation */
     uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
     bool cancels_at_expiry; /* see task_enforce_expiry() */
@@ -190,7 +194,7 @@ struct task {
     uint32_t nest_capacity;
 
     uint32_t defers_count; /* deferred functions that the script has registered */
-    uint32_t arguments;    /* argument count for the first resume */
+    uint32_t arguments;    /* argument count for the first resume; 0 once it has started */
     /* The script line at which it last raised an error, lacked memory or was killed. */
     struct task_location failed_at;
     /* The task was passed to task_push(), so Lua may reference it or its user values. */
@@ -239,9 +243,9 @@ void tasks_open(lua_State *L);
 /* Pushes the task. If it has finished, pushes nil and returns false. Stack: [-0, +1]. */
 bool task_push(lua_State *L, struct task *task);
 
-/* Schedules a new task for the function and arguments on top of the stack. Stack: [-(1 +
- * arguments), +1 (task)]. The caller must discard a pushed hook call. Raises: out of memory, too
- * many tasks. */
+/* Schedules a new task for the function and arguments on top of the stack, and pushes it. The task
+ * of a hook call may be reused as a spare, so the caller must not pass that value on to Lua.
+ * Stack: [-(1 + arguments), +1]. Raises: out of memory, too many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
 
 /* Raises `denied` if the current task runs with a user's permissions. `action` is the text that

@@ -47,6 +47,7 @@ void task_notify_exit(struct task *task)
     }
 }
 
+/* Leader-only work gets no check; see task_check_pause(). */
 static void schedule_pause_check(struct task *task)
 {
     struct script_host *host = task->app->host;
@@ -56,7 +57,7 @@ static void schedule_pause_check(struct task *task)
     }
 }
 
-/* Does nothing if the task already has an earlier deadline. */
+/* Sets the kill deadline, unless the task has an earlier one or its code has finished. */
 static void set_limit(struct task *task, uint64_t at_us, struct task_limit limit)
 {
     struct deadline *d = &task->kill_deadline;
@@ -77,6 +78,25 @@ static void set_tree_kill_deadline(struct task *task, uint64_t end_us)
     }
 }
 
+/* Records the first cancellation of a task whose code has not finished, and interrupts its wait. */
+static void mark_canceled(struct task *task, enum err cause, const char *reason)
+{
+    task->canceled = cause;
+    if (task_is_in_deferred(task)) {
+        task->notice = NOTICE_LATE; /* settle_outcome() decides whether work has been dropped. */
+    } else {
+        task->notice = NOTICE_PENDING;
+        ending_drop_work(task);
+    }
+    task->canceled_us = host_now_us(task->app->host);
+    text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
+    task_notify_exit(task);
+    heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
+    if (!task_is_in_deferred(task) && !ending_is_waiting(task)) {
+        task_wake(task, WAKE_CANCEL);
+    }
+}
+
 void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t end_us)
 {
     ASSERT(cause != ERR_OK);
@@ -86,18 +106,7 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
     failure_on_cancel(task);
     set_limit(task, end_us, unwind_limit);
     if (task->canceled == ERR_OK && task->state != TASK_RELEASING) {
-        task->canceled = cause;
-        task->notice = task_is_in_deferred(task) ? NOTICE_LATE : NOTICE_PENDING;
-        if (task->notice == NOTICE_PENDING) {
-            ending_drop_work(task);
-        }
-        task->canceled_us = host_now_us(task->app->host);
-        text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
-        task_notify_exit(task);
-        heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
-        if (!task_is_in_deferred(task) && !ending_is_waiting(task)) {
-            task_wake(task, WAKE_CANCEL);
-        }
+        mark_canceled(task, cause, reason);
     }
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
@@ -125,10 +134,21 @@ void task_kill(struct task *task, const char *reason)
         task->kill_requested = true;
         text_copy(task->kill_reason, sizeof task->kill_reason, reason);
     }
+    /* task_run() carries out the kill. A running task is killed by the preemption hook, or at
+     * its next wait. */
     if (task->state != TASK_RUNNING) {
         task_clear_wait(task);
         heap_claim_release(task);
         task_make_ready(task);
+    }
+}
+
+/* Kills `victim`, which is the task or an ancestor, unless the task is already being killed. */
+static void kill_for_lost_lease(struct task *task, struct task *victim)
+{
+    task->lease_lost = true;
+    if (!task->kill_requested) {
+        task_kill(victim, grace_limit.reason);
     }
 }
 
@@ -142,13 +162,12 @@ void task_enforce_expiry(struct task *task)
         if (holder->cancels_at_expiry) {
             holder->expires_us = 0; /* The cleanup that follows may compute for longer. */
             task_cancel(holder, ERR_CANCELED, "the lease was lost", task_unwind_deadline(holder));
-            if (preempt_used_us(task) < host->options.limits.slice_us) {
-                continue;
+            const bool is_computing = preempt_used_us(task) >= host->options.limits.slice_us;
+            if (is_computing) {
+                kill_for_lost_lease(task, task);
             }
-        }
-        task->lease_lost = true;
-        if (!task->kill_requested) {
-            task_kill(holder->cancels_at_expiry ? task : holder, grace_limit.reason);
+        } else {
+            kill_for_lost_lease(task, holder);
         }
     }
 }
@@ -204,6 +223,9 @@ void task_clear_deferred_limit(struct task *task)
     }
 }
 
+/* Returns the time by which the kill deadline may be extended. A task that is still waiting for its
+ * children needs the time in which they are killed. Any other gets back the time that they have
+ * cost it. */
 static uint64_t get_extension_us(const struct task *task)
 {
     return task->ending.awaited != AWAITS_NOTHING ? PROCESS_KILL_TIMEOUT_US : task->delay_us;
@@ -263,8 +285,8 @@ void task_kill_overdue(struct task *task)
     }
     char reason[2 * TASK_WHERE_MAX];
     /* A late cancellation is not the cause if the deferred functions have used up their own time. */
-    const bool is_cause = task->notice != NOTICE_LATE || task->limit.kind == LIMIT_UNWIND;
-    const bool has_reason = is_cause && task->cancel_reason[0] != 0;
+    const bool is_due_to_cancel = task->notice != NOTICE_LATE || task->limit.kind == LIMIT_UNWIND;
+    const bool has_reason = is_due_to_cancel && task->cancel_reason[0] != 0;
     snprintf(reason, sizeof reason, "%s%s%s", task->limit.reason, has_reason ? ": " : "",
              has_reason ? task->cancel_reason : "");
     task_kill(task, reason);

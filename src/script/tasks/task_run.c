@@ -21,11 +21,16 @@
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
 
+/* The numbers of idle threads and of finished hook tasks that an app keeps for reuse. */
 enum { POOL_MAX = 64, SPARE_TASKS_MAX = 8 };
+
+/* Stack indexes in the store_* functions, whose argument is the task as a light userdata. */
+enum { TASK_INDEX = 2, RESULT_INDEX = 3 };
 
 /* ---- completion ------------------------------------------------------------------------------ */
 
-/* Continues store_result(), which has pushed the task at index 2, for a task that has not returned. */
+/* Continues store_result() for a task that has not returned. Stores its error and passes it on. If
+ * the error only repeats a cancellation, the outcome becomes TASK_WAS_CANCELED instead. */
 static int store_error(lua_State *L, struct task *task)
 {
     if (task->outcome == TASK_WAS_KILLED) {
@@ -34,16 +39,16 @@ static int store_error(lua_State *L, struct task *task)
         report_push(L, ERR_CANCELED, task->cancel_reason);
     } else if (lua_gettop(task->L) > 0) {
         lua_xmove(task->L, L, 1);
-        if (task_is_cancellation(L, task, 3)) {
+        if (task_is_cancellation(L, task, RESULT_INDEX)) {
             task->outcome = TASK_WAS_CANCELED;
         }
     } else {
         lua_pushliteral(L, "unknown error");
     }
-    lua_pushvalue(L, 3);
-    lua_setiuservalue(L, 2, TASK_UV_RESULT);
+    lua_pushvalue(L, RESULT_INDEX);
+    lua_setiuservalue(L, TASK_INDEX, TASK_UV_RESULT);
     if (task->outcome != TASK_WAS_CANCELED) {
-        failure_on_finish(L, task, 3);
+        failure_on_finish(L, task, RESULT_INDEX);
     }
     return 0;
 }
@@ -57,12 +62,12 @@ static int store_descendant_error(lua_State *L)
     task->outcome = TASK_FAILED;
     luaL_checkstack(L, 8, NULL);
     task_push(L, task);
-    lua_getiuservalue(L, 2, TASK_UV_CHILD_ERROR);
-    lua_pushvalue(L, 3);
-    lua_setiuservalue(L, 2, TASK_UV_RESULT);
+    lua_getiuservalue(L, TASK_INDEX, TASK_UV_CHILD_ERROR);
+    lua_pushvalue(L, RESULT_INDEX);
+    lua_setiuservalue(L, TASK_INDEX, TASK_UV_RESULT);
     /* The error has been reported if it has reached an owner. A scope must still pass it on. */
     if (task_has(task, TRAIT_SCOPE) && !was_killed) {
-        failure_on_finish(L, task, 3);
+        failure_on_finish(L, task, RESULT_INDEX);
     }
     return 0;
 }
@@ -77,16 +82,17 @@ static int store_result(lua_State *L)
         return store_error(L, task);
     }
     int results = lua_gettop(task->L);
-    if (results > 0 && !task_has(task, TRAIT_STARTS_APP) && !task_has(task, TRAIT_HAS_HOOK)) {
+    const bool has_receiver = !task_has(task, TRAIT_STARTS_APP) && !task_has(task, TRAIT_HAS_HOOK);
+    if (results > 0 && has_receiver) {
         luaL_checkstack(L, results + 4, "results");
         lua_createtable(L, results, 1);
         lua_xmove(task->L, L, results);
         for (int i = results; i >= 1; i--) {
-            lua_rawseti(L, 3, i);
+            lua_rawseti(L, RESULT_INDEX, i);
         }
         lua_pushinteger(L, results);
-        lua_setfield(L, 3, "n");
-        lua_setiuservalue(L, 2, TASK_UV_RESULT);
+        lua_setfield(L, RESULT_INDEX, "n");
+        lua_setiuservalue(L, TASK_INDEX, TASK_UV_RESULT);
     }
     return 0;
 }
@@ -170,6 +176,8 @@ static void reparent_children(struct task *task)
     }
 }
 
+/* Releases what only the task's code needs. It is called twice for a task that passes through
+ * TASK_RELEASING. */
 static void drop_resources(struct task *task)
 {
     struct script_host *host = task->app->host;
@@ -192,6 +200,8 @@ static void drop_resources(struct task *task)
     task->nest_count = 0;
 }
 
+/* If the main chunk has failed, storing its error has also marked the app as failed, and
+ * app_mark_started() does nothing. */
 static void end_main_chunk(const struct task *task, bool is_result_stored)
 {
     struct app *app = task->app;
@@ -249,6 +259,7 @@ static void finalize_task(struct task *task)
     if (app->exit_waiter == task) {
         app->exit_waiter = NULL;
     }
+    /* The callback, the trace and the joiners all read the final outcome. */
     settle_outcome(task);
     if (task->on_finish != NULL) {
         task->on_finish(task);
@@ -262,6 +273,7 @@ static void finalize_task(struct task *task)
     reparent_children(task);
     dead_tasks_on_finish(task);
     process_detach_task(task);
+    /* retire() may free the task. */
     struct task *parent = task->parent;
     unlink_task(task);
     retire(task);
@@ -284,6 +296,8 @@ static bool release_dependents(struct task *task)
     return !awaits_children && are_sockets_closed && have_processes_exited;
 }
 
+/* Handles the end of the task's code. Finalizes the task at once, which may free it, or leaves it
+ * in TASK_RELEASING until its dependents are gone or PROCESS_KILL_TIMEOUT_US has passed. */
 static void finish(struct task *task, enum task_outcome outcome)
 {
     struct script_host *host = task->app->host;
@@ -318,7 +332,7 @@ void task_force_finish(struct task *task)
 /* Closes the task's coroutines, innermost first, to run their <close> handlers. */
 static void close_threads(struct task *task)
 {
-    task->burst_us = 0;
+    task->burst_us = 0; /* The handlers have a CPU budget of their own. */
     task->closing = true;
     preempt_begin(task);
     while (task->nest_count > 0) {
@@ -337,6 +351,7 @@ static void finish_killed(struct task *task)
     finish(task, TASK_WAS_KILLED);
 }
 
+/* Like finish_killed(), for a task whose line the preemption hook has not recorded. */
 static void kill_now(struct task *task)
 {
     task_info_locate_task(task, &task->failed_at);
@@ -445,7 +460,9 @@ static int resume(struct task *task)
     preempt_begin(task);
     const int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
-    if (task->client == CLIENT_CONSOLE) { /* Any other task may have raised the limit. */
+    /* Any other task may have changed the limit on purpose, so it is restored only for the
+     * console. */
+    if (task->client == CLIENT_CONSOLE) {
         app->memory.limit_bytes = limit_bytes;
     }
     heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
@@ -461,8 +478,9 @@ void task_run(struct task *task, uint64_t now_us)
         kill_now(task);
         return;
     }
-    if (task->arguments > 0 && task->canceled != ERR_OK) {
-        lua_settop(task->L, 0); /* canceled before starting */
+    const bool has_started = task->arguments == 0;
+    if (!has_started && task->canceled != ERR_OK) {
+        lua_settop(task->L, 0);
         task->reusable = true;
         finish(task, TASK_WAS_CANCELED);
         return;
@@ -476,12 +494,13 @@ void task_run(struct task *task, uint64_t now_us)
     memory_pressure_on_slice(task);
     overuse_on_slice(task);
     warn_if_slow(task);
-    if (status != LUA_YIELD || app->host->yield != YIELD_PREEMPT) {
+    const bool is_preempted = status == LUA_YIELD && app->host->yield == YIELD_PREEMPT;
+    if (!is_preempted) {
         run_queue_end_burst(task);
     }
     if (status == LUA_YIELD) {
         handle_yield(task);
-    } else if (status == LUA_OK) {
+    } else if (status == LUA_OK) { /* ending_run_task() also returns after an ordinary error. */
         task->reusable = true;
         finish(task, find_outcome(task));
     } else {
