@@ -24,6 +24,7 @@ void manager_notify(struct script_host *host)
 
 static void set_state(struct app *app, enum app_state state)
 {
+    /* Hooks that are repeated after an error are not called while their app is starting. */
     if (app->state == APP_STARTING) {
         app->code_hash = app_code_hash(app);
         hooks_wake_app(app);
@@ -58,7 +59,8 @@ void app_mark_exhausted(struct app *app, const char *reason, const struct task_l
     snprintf(text, sizeof text, "%s%s", reason, location_suffix(at, suffix));
     set_state(app, APP_FAILED);
     app->is_exhausted = true;
-    app->failure = alloc_string(text); /* It cannot contain a secret. */
+    /* The text does not come from the script, so it needs no app_public_error() to hide secrets. */
+    app->failure = alloc_string(text);
     const struct log_field fields[] = {log_text("app", app->name), log_text("reason", text)};
     report_log(app, LOG_LEVEL_ERROR, bytes_of_string("restarting the app"), fields, 2);
 }

@@ -24,7 +24,8 @@ void cleanup_problems_check_health(const struct script_host *host, struct proble
 
 /* ---- commands -------------------------------------------------------------------------------- */
 
-/* A command that has failed repeatedly is one problem, which has a cause if any failure has one. */
+/* Adds a failed command to the list. A command that has failed repeatedly is one problem, which has
+ * a cause if any failure has one. */
 static void list_failure(const struct script_host *host,
                          const struct process_failed_cleanup *failure, struct problems *list)
 {
@@ -36,6 +37,7 @@ static void list_failure(const struct script_host *host,
     if (list->count == PROBLEMS_MAX || problems_find(list, PROBLEM_CLEANUP_FAILED, label) != NULL) {
         return;
     }
+    /* The label has the form APP/COMMAND. */
     int app_bytes = (int)strcspn(label, "/");
     const char *command = label[app_bytes] == '/' ? label + app_bytes + 1 : "";
     problem_set_remedy(problems_add(list, PROBLEM_CLEANUP_FAILED, label,
@@ -47,6 +49,7 @@ static void list_failure(const struct script_host *host,
                        host->node_id, host->node_id);
 }
 
+/* The context of on_marker(). */
 struct reading {
     const struct script_host *host;
     struct problems found;
@@ -61,7 +64,9 @@ static void on_marker(void *ctx, const struct process_failed_cleanup *failure)
     }
 }
 
-/* The commands are never run late, because they could undo the work of a newer holder. */
+/* Replaces the `marked` problems with the failures that the markers show, and schedules the next
+ * reading if one is needed. The commands are only reported. To run them late could undo the work of
+ * a newer holder. */
 static void read_markers(struct script_host *host)
 {
     struct cleanup_problems *all = &host->cleanup_problems;
@@ -72,7 +77,8 @@ static void read_markers(struct script_host *host)
     struct reading reading = {.host = host};
     const enum err e = port->each_failed_cleanup(port->ctx, on_marker, &reading);
     if (e == ERR_IO) {
-        problems_close(&reading.found); /* A missing problem would appear to be resolved. */
+        /* The new list is incomplete, and a problem that it lacks would appear to be resolved. */
+        problems_close(&reading.found);
     } else {
         host->unpublished |= all->marked.count > 0 || reading.found.count > 0;
         problems_close(&all->marked);
@@ -185,7 +191,8 @@ static void list_interruption(const struct app *app, const struct task_location 
     app->host->unpublished = true;
 }
 
-/* Runs under app_protect(). */
+/* Reports the running deferred function or else the next one to run, which is the last in the list.
+ * Runs under app_protect(). */
 static int report_interruption(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
@@ -204,6 +211,8 @@ static int report_interruption(lua_State *L)
     return 0;
 }
 
+/* Returns true if the task or an ancestor is leader-only work, has a lease deadline or has lost a
+ * lease. */
 static bool is_under_lease(const struct task *task)
 {
     while (task != NULL && task->lead == NULL && !task->lease_lost && task->expires_us == 0) {

@@ -30,6 +30,8 @@ uint32_t cleanup_problems_clear(struct script_host *host);
 /* Starts watching the markers, and updates the cleanup_untracked problem. Call it when a command is
  * registered, so that nodes without such commands are not affected. */
 void cleanup_problems_track(struct script_host *host);
+/* Reports a failed command. It is recorded in a marker if possible, so that it outlasts this
+ * process. */
 void cleanup_problems_add_failure(struct script_host *host,
                                   const struct process_failed_cleanup *failure);
 /* Ends the failure of a command of this node process. */

@@ -17,6 +17,12 @@ static bool is_earlier(const struct deadline *a, const struct deadline *b)
     return a->at_us != b->at_us ? a->at_us < b->at_us : a->order < b->order;
 }
 
+/* Slots count from 1, so the parent of slot n is n / 2, and its children are 2n and 2n + 1. */
+static struct deadline *get_slot(const struct deadlines *all, size_t slot)
+{
+    return all->heap[slot - 1];
+}
+
 static void set_slot(struct deadlines *all, struct deadline *d, size_t slot)
 {
     all->heap[slot - 1] = d;
@@ -26,8 +32,8 @@ static void set_slot(struct deadlines *all, struct deadline *d, size_t slot)
 static void sift_up(struct deadlines *all, struct deadline *d)
 {
     size_t slot = d->slot;
-    while (slot > 1 && is_earlier(d, all->heap[slot / 2 - 1])) {
-        set_slot(all, all->heap[slot / 2 - 1], slot);
+    while (slot > 1 && is_earlier(d, get_slot(all, slot / 2))) {
+        set_slot(all, get_slot(all, slot / 2), slot);
         slot /= 2;
     }
     set_slot(all, d, slot);
@@ -41,13 +47,13 @@ static void sift_down(struct deadlines *all, struct deadline *d)
         if (child > all->count) {
             break;
         }
-        if (child < all->count && is_earlier(all->heap[child], all->heap[child - 1])) {
+        if (child < all->count && is_earlier(get_slot(all, child + 1), get_slot(all, child))) {
             child++;
         }
-        if (!is_earlier(all->heap[child - 1], d)) {
+        if (!is_earlier(get_slot(all, child), d)) {
             break;
         }
-        set_slot(all, all->heap[child - 1], slot);
+        set_slot(all, get_slot(all, child), slot);
         slot = child;
     }
     set_slot(all, d, slot);
@@ -58,10 +64,11 @@ void deadline_clear(struct deadlines *all, struct deadline *d)
     if (d->slot == 0) {
         return;
     }
-    ASSERT(all->heap[d->slot - 1] == d);
-    struct deadline *last = all->heap[all->count - 1];
+    ASSERT(get_slot(all, d->slot) == d);
+    struct deadline *last = get_slot(all, all->count);
     all->count--;
     if (last != d) {
+        /* The last deadline fills the hole, and may belong either above or below it. */
         set_slot(all, last, d->slot);
         sift_up(all, last);
         sift_down(all, last);

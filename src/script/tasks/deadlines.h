@@ -10,9 +10,9 @@
 
 /* A zeroed deadline is unset. */
 struct deadline {
-    uint64_t at_us;
-    uint64_t order;
-    size_t slot; /* 1-based heap position; 0 if unset */
+    uint64_t at_us; /* keeps its value after the deadline has been cleared or has fired */
+    uint64_t order; /* position in the order of insertion */
+    size_t slot;    /* 1-based heap position; 0 if unset */
     void (*fire)(struct deadline *d);
 };
 
@@ -21,7 +21,7 @@ struct deadlines {
     struct deadline **heap;
     size_t count;
     size_t capacity;
-    uint64_t order;
+    uint64_t order; /* of the latest insertion */
 };
 
 void deadlines_close(struct deadlines *all);

@@ -24,7 +24,8 @@ bool exclusive_needs_keeper(const struct task *task)
     return work == NULL;
 }
 
-static bool accepts_helper(const struct task *task)
+/* Returns true if a keeper may still be started within the task, which may be NULL. */
+static bool accepts_keeper(const struct task *task)
 {
     if (task == NULL || task->kill_requested) {
         return false;
@@ -39,5 +40,5 @@ static bool accepts_helper(const struct task *task)
 struct task *exclusive_find_work(const struct task *task)
 {
     struct task *work = task_find(task->app, task->work_id);
-    return accepts_helper(work) ? work : NULL;
+    return accepts_keeper(work) ? work : NULL;
 }

@@ -18,8 +18,8 @@ uint64_t exclusive_id_for_callback(lua_State *L, int index);
 
 /* Returns true if the task stems from exclusive work, but is not within it. */
 bool exclusive_needs_keeper(const struct task *task);
-/* Returns a parent within the work that the task stems from, or NULL if there is no such work, or it is
- * ending or has ended. */
+/* Returns the work that the task stems from, as the parent for a keeper. Returns NULL if there is
+ * no such work, or if it no longer accepts a keeper. */
 struct task *exclusive_find_work(const struct task *task);
 
 #endif

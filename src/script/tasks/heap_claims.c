@@ -5,6 +5,7 @@
 #include "base/alloc.h"
 #include "script/tasks/task.h"
 
+/* A user's share is the app's memory limit divided by this number. */
 enum { HEAP_DIVISOR = 16 };
 
 /* Exists while the user has a claim. */
@@ -49,6 +50,7 @@ void heap_claim_charge(struct task *task, size_t bytes)
     }
 }
 
+/* Returns the waiting task with the oldest claim, or NULL. */
 static struct task *find_oldest_waiter(struct heap_user *user)
 {
     if (TAILQ_EMPTY(&user->waiting)) {
@@ -73,9 +75,11 @@ void heap_claim_release(struct task *task)
     user->bytes -= task->heap.bytes;
     task->heap = (struct heap_claim){0};
     if (user->finisher == task) {
-        /* An older holder may have a read pending, which waits for the memory of the waiters. */
+        /* The oldest holder of all would be a bad choice. If it is not ready, its pending read may
+         * be waiting for memory that only the waiters can free. */
         user->finisher = find_oldest_waiter(user);
     }
+    /* The scheduler passes each of them to heap_claim_admit() again. */
     struct task *waiter;
     while ((waiter = TAILQ_FIRST(&user->waiting)) != NULL) {
         run_queue_remove(waiter);

@@ -29,7 +29,8 @@ void lead_observe_start(const struct hook *hook)
     const struct script_observer *observer = &hook->app->host->options.observer;
     char work[WORK_NAME_BYTES];
     if (observer->run_started != NULL) {
-        observer->run_started(observer->ctx, format_work(hook, work), false, hook->lead.token);
+        const bool is_holder = false; /* of a lock or a singleton */
+        observer->run_started(observer->ctx, format_work(hook, work), is_holder, hook->lead.token);
     }
 }
 

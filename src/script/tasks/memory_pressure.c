@@ -8,8 +8,15 @@
 
 /* Percentages of the limit. A table that doubles needs three times its size, so a leak can hit the
  * limit with a heap that is only a third full. */
-enum { LARGE = 25, HIGH_ENDS = 70, HIGH_BEGINS = 80, FULL = 90 };
-enum { STEP_US = 250000, STEP_KIB = 256, REFUSALS_MAX = 3 };
+enum {
+    LARGE = 25,       /* above this, a memory error that ends background work exhausts the app */
+    HIGH_ENDS = 70,   /* the warning about low memory ends */
+    HIGH_BEGINS = 80, /* that warning begins */
+    FULL = 90,        /* above this, any memory error exhausts the app */
+};
+/* The interval and size of the collector's steps during that warning. */
+enum { STEP_US = 250000, STEP_KIB = 256 };
+enum { REFUSALS_MAX = 3 };
 /* The longest time for which a request, or a series of overlapping ones, prevents a restart. */
 enum { REQUEST_US = 30000000 };
 
@@ -30,7 +37,7 @@ static bool serves_request(const struct task *task)
            (root->client != CLIENT_NONE && !task_has(root, TRAIT_SPAWNED));
 }
 
-static bool has_requests(const struct app *app)
+static bool has_recent_requests(const struct app *app)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
@@ -41,8 +48,10 @@ static bool has_requests(const struct app *app)
     return false;
 }
 
-/* Returns true if the block that could not grow may be the stack of L. While Lua 5.4.6 moves a stack,
- * its frames hold offsets instead of pointers. A frame's function is the first field of its CallInfo. */
+/* Returns true if the block that could not grow may be the stack of L. While Lua 5.4.6 moves a
+ * stack, its frames hold offsets instead of pointers, and must not be inspected. An offset, unlike
+ * an address, does not exceed the size of the block. A frame's function is the first field of its
+ * CallInfo. */
 static bool is_moving_stack(lua_State *L, size_t held_bytes)
 {
     lua_Debug frame;
@@ -57,8 +66,11 @@ void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
 {
     struct app *app = (struct app *)((char *)memory - offsetof(struct app, memory));
     struct task *task = app->host->current;
-    if (task == NULL || task->app != app || task->ending.result == RESULT_RAISED || task->raising ||
-        task->closing) {
+    if (task == NULL || task->app != app) {
+        return;
+    }
+    /* A task that has already failed or been killed keeps the line of that failure. */
+    if (task->ending.result == RESULT_RAISED || task->raising || task->closing) {
         return;
     }
     bool is_moving = is_moving_stack(task->L, held_bytes);
@@ -75,7 +87,7 @@ void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
 
 void memory_pressure_on_error(struct app *app, const struct task *task, const char *message)
 {
-    /* The text alone could be the reply of a server. */
+    /* The message alone could quote the reply of a server, so the allocator must confirm it. */
     if (task != NULL && strstr(message, "not enough memory") != NULL && app->memory.has_refusals) {
         app->pressure.has_lost_task |= !serves_request(task);
         app->memory.has_refusals = false;
@@ -92,7 +104,9 @@ void memory_pressure_on_slice(const struct task *task)
     app->pressure.refuses_starts = false; /* The task may have released memory. */
 }
 
-/* The second case covers an app that catches its errors, or that has no memory to report them. */
+/* Returns true if memory has run out since the last update, and the heap is large enough to explain
+ * that. The second case covers an app that catches its errors, or that has no memory to report
+ * them. */
 static bool is_full(const struct app *app)
 {
     return (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
@@ -106,13 +120,12 @@ static bool cannot_grow(const struct app *app)
     return lacking > 0 && lacking / 2 <= used && used + lacking > app->memory.limit_bytes;
 }
 
-/* Returns true if the heap is under pressure, and requests do not explain that. Memory that belongs
- * to requests is released sooner or later, even on a node that is never without one. */
-static bool is_suspect(struct app *app)
+/* Records the time of any pressure, and discards the observations that no longer point to a
+ * leak. */
+static void update_episode(struct app *app, bool has_pressure)
 {
     enum { EPISODE_US = 300 * 1000 * 1000 };
     struct memory_pressure *p = &app->pressure;
-    bool has_pressure = is_full(app) || cannot_grow(app);
     if (has_pressure) {
         /* Episodes that are far apart say nothing about a leak. */
         if (host_now_us(app->host) - p->pressure_us > EPISODE_US) {
@@ -121,31 +134,42 @@ static bool is_suspect(struct app *app)
         }
         p->pressure_us = host_now_us(app->host);
     }
+    /* If a quarter of the heap has been released, the requests did explain the pressure. */
     if (app->memory.used_bytes < p->excused_bytes / 4 * 3) {
         p->excused_bytes = 0;
     }
-    if (!has_pressure || !has_requests(app)) {
-        return has_pressure;
+}
+
+/* Returns true if requests explain the pressure, and starts the period for which they may do so.
+ * Memory that belongs to requests is released sooner or later, even on a node that is never without
+ * one. */
+static bool excuse_pressure(struct app *app)
+{
+    struct memory_pressure *p = &app->pressure;
+    if (!has_recent_requests(app)) {
+        return false;
     }
     if (p->excused_bytes == 0) {
         p->excused_bytes = app->memory.used_bytes;
         p->excused_us = host_now_us(app->host);
     }
-    return host_now_us(app->host) - p->excused_us >= REQUEST_US;
+    return host_now_us(app->host) - p->excused_us < REQUEST_US;
 }
 
+/* Fails the app if its heap is under pressure that neither requests nor garbage explain. */
 static void check_exhaustion(struct app *app)
 {
-    if (app->state == APP_RUNNING && app->kind != SCRIPT_APP_EVAL && is_suspect(app)) {
-        lua_gc(app->main, LUA_GCCOLLECT); /* The data may have belonged to the task that failed. */
-        app->pressure.refusals = cannot_grow(app) ? app->pressure.refusals + 1 : 0;
-        if (is_full(app) || app->pressure.refusals >= REFUSALS_MAX) {
-            app_mark_exhausted(app, "it exhausted its memory (limits.script_memory_bytes)",
-                               &app->pressure.refused_at);
-        }
+    const bool has_pressure = is_full(app) || cannot_grow(app);
+    update_episode(app, has_pressure);
+    if (!has_pressure || excuse_pressure(app)) {
+        return;
     }
-    app->pressure.has_lost_task = app->memory.has_run_out = false;
-    app->pressure.lacking_bytes = 0;
+    lua_gc(app->main, LUA_GCCOLLECT); /* The data may have belonged to the task that failed. */
+    app->pressure.refusals = cannot_grow(app) ? app->pressure.refusals + 1 : 0;
+    if (is_full(app) || app->pressure.refusals >= REFUSALS_MAX) {
+        app_mark_exhausted(app, "it exhausted its memory (limits.script_memory_bytes)",
+                           &app->pressure.refused_at);
+    }
 }
 
 void memory_pressure_update(struct app *app)
@@ -161,9 +185,13 @@ void memory_pressure_update(struct app *app)
     const bool is_large = app->memory.used_bytes > app->memory.limit_bytes / 3;
     lua_gc(app->main, LUA_GCINC, is_large ? SHORT_PAUSE_PERCENT : DEFAULT_PAUSE_PERCENT, 0, 0);
     if (app->host->manager == NULL) {
-        return;
+        return; /* Nothing would restart the app. */
     }
-    check_exhaustion(app);
+    if (app->state == APP_RUNNING && app->kind != SCRIPT_APP_EVAL) {
+        check_exhaustion(app);
+    }
+    p->has_lost_task = app->memory.has_run_out = false;
+    p->lacking_bytes = 0;
     /* An idle app would otherwise keep its garbage, and with it the warning. */
     if (p->is_high && host_now_us(app->host) >= p->step_us) {
         p->step_us = host_now_us(app->host) + STEP_US;

@@ -16,17 +16,18 @@ struct memory;
 struct problems;
 struct task;
 
+/* Background work is any task that does not serve the request of a client. */
 struct memory_pressure {
     bool has_lost_task;   /* since the last update, a memory error has ended background work */
     size_t lacking_bytes; /* allocation that background work was refused since then, or 0 */
-    uint32_t refusals;    /* consecutive ones for which the live data has left no room */
+    uint32_t refusals;    /* consecutive refusals that a full collection has not made room for */
     uint64_t excused_us;  /* since when requests have explained a full heap */
+    size_t excused_bytes; /* size of the heap at that time, or 0 if they have not */
     uint64_t pressure_us; /* last time at which the heap was under pressure */
-    size_t excused_bytes; /* size of the heap at that time, or 0 */
     struct task_location refused_at; /* latest line of background work that lacked memory */
     bool refuses_starts;             /* see app_protect_start() */
-    bool is_high;
-    uint64_t step_us; /* time of the next forced step of the collector */
+    bool is_high;                    /* the app is reported as low on memory */
+    uint64_t step_us;                /* time of the next forced step of the collector */
 };
 
 /* Records the line of the running task. Lua calls no message handler for a memory error, so this is

@@ -6,7 +6,7 @@
 #include "script/core/bundled.h"
 #include "wire/problem.h"
 
-enum { WARNING_US = 60000000, LINES_MAX = 16 };
+enum { WARNING_US = 60000000, PROBLEMS_PER_APP_MAX = 16 };
 
 /* Returns the first task or timer of the script for which the call waits, or NULL. */
 static const struct task *find_child(const struct task *call)
@@ -57,6 +57,7 @@ void open_calls_list(const struct app *app, struct buffer *out)
         }
         char text[OPEN_CALL_TEXT_BYTES];
         describe(child, text);
+        /* Many calls can be open because of the same line. */
         if (strstr(buffer_text(out), text) == NULL) {
             buffer_add_format(out, "\nIn the app \"%s\", %s.", app->name, text);
         }
@@ -65,10 +66,10 @@ void open_calls_list(const struct app *app, struct buffer *out)
 
 void open_calls_check_health(const struct app *app, struct problems *out)
 {
-    const uint32_t count_max = out->count + LINES_MAX;
+    const uint32_t count_max = out->count + PROBLEMS_PER_APP_MAX;
     const struct task *call;
     TAILQ_FOREACH (call, &app->open_calls, join_link) {
-        /* The list is ordered by the start of the wait. */
+        /* The list is ordered by the start of the wait, so all later calls have waited less. */
         if (host_now_us(app->host) - call->waiting_since_us < WARNING_US ||
             out->count == count_max) {
             return;

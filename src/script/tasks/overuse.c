@@ -12,9 +12,11 @@
 #include "script/tasks/task.h"
 
 enum { LIMIT_SHOWN_US = 60000000, KILL_COUNTED_US = 60000000 };
+/* The texts of `excess` below spell out these numbers. */
 enum { PERIOD_US = 10000000, BUSY_THREAD_US = 5000000, BUSY_REQUESTS = 25000 };
 
-/* A client must not be able to fail an app or to change its health, nor an operator's experiment. */
+/* Returns true if the task's usage counts against its app. Neither a client nor an operator's
+ * experiment may fail an app or change its health. */
 static bool acts_for_app(const struct task *task)
 {
     return task->user == SHARE_EXEMPT && task->client != CLIENT_ANONYMOUS &&
@@ -25,6 +27,7 @@ void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
                          const struct task_location *at)
 {
     struct overuse *o = &app->overuse;
+    /* An unknown line does not replace a known one for the same resource. */
     if (at->line != 0 || resource != o->resource) {
         o->limit_warning.at = *at;
     }
@@ -60,6 +63,7 @@ void overuse_log_line(struct app *app, enum log_level level, struct bytes messag
                                            log_u64("lines", limit->last_suppressed)};
         report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the app"), notice, 2);
     }
+    /* A long line counts as several, so that the limit also bounds the size of the log. */
     size_t size_bytes = message.size;
     for (size_t i = 0; i < fields_count; i++) {
         size_bytes += fields[i].kind == LOG_FIELD_TEXT ? fields[i].text.size : 0;
@@ -74,6 +78,8 @@ void overuse_on_kill(const struct task *task)
     if (!acts_for_app(task)) {
         return;
     }
+    /* The array holds the preceding kills. If even the oldest still counts, this one reaches the
+     * limit. */
     uint64_t *expiries_us = app->overuse.kill_expiries_us;
     const uint64_t now_us = host_now_us(app->host);
     if (now_us < expiries_us[0]) {
@@ -81,8 +87,9 @@ void overuse_on_kill(const struct task *task)
                            "its tasks kept exceeding the CPU time limit (limits.script_budget_ms)",
                            &task->failed_at);
     }
-    memmove(expiries_us, expiries_us + 1, (OVERUSE_KILLS_MAX - 2) * sizeof *expiries_us);
-    expiries_us[OVERUSE_KILLS_MAX - 2] = now_us + KILL_COUNTED_US;
+    const size_t newest = sizeof app->overuse.kill_expiries_us / sizeof *expiries_us - 1;
+    memmove(expiries_us, expiries_us + 1, newest * sizeof *expiries_us);
+    expiries_us[newest] = now_us + KILL_COUNTED_US;
 }
 
 /* ---- busy apps ------------------------------------------------------------------------------- */
@@ -106,7 +113,8 @@ static void charge(const struct task *task, uint64_t now_us, uint64_t thread_us,
     o->thread_us += thread_us;
     o->requests += requests;
     const bool is_busy = o->thread_us >= BUSY_THREAD_US || o->requests >= BUSY_REQUESTS;
-    if (is_busy && o->busy_warning.until_us <= o->period_end_us) {
+    const bool has_warned_in_period = o->busy_warning.until_us > o->period_end_us;
+    if (is_busy && !has_warned_in_period) {
         task_info_locate_task(task, &o->busy_warning.at);
         o->busy_warning.until_us = o->period_end_us + PERIOD_US; /* The next period can renew it. */
         o->excess = o->requests >= BUSY_REQUESTS ? "made 25,000 reads and writes within 10 s"
@@ -137,7 +145,7 @@ void overuse_on_loop(const struct task *task, uint64_t until_us, const struct ta
 
 void overuse_on_request(const struct task *task, const char *method)
 {
-    /* Urgent tasks maintain leases. */
+    /* Urgent tasks maintain leases, so their requests are not held against the app. */
     if (!is_measured(task) || task->is_urgent) {
         return;
     }
@@ -154,6 +162,7 @@ void overuse_on_request(const struct task *task, const char *method)
 void overuse_on_slice(const struct task *task)
 {
     struct script_host *host = task->app->host;
+    /* spent_us is the simulated CPU time that the clock does not include yet. */
     const uint64_t now_us = host_now_us(host) + host->spent_us;
     if (is_measured(task)) {
         charge(task, now_us, now_us - min_u64(host->charged_until_us, now_us), 0);

@@ -30,10 +30,10 @@ struct overuse_warning {
 /* All zero for a new app. */
 struct overuse {
     struct overuse_warning limit_warning, busy_warning;
-    const char *resource; /* resource named in limit_warning */
-    uint64_t limit;
-    const char *excess; /* activity described in busy_warning */
-    uint64_t period_end_us;
+    const char *resource;                             /* resource named in limit_warning */
+    uint64_t limit;                                   /* of that resource */
+    const char *excess;                               /* activity described in busy_warning */
+    uint64_t period_end_us;                           /* end of the current period of 10 s */
     uint64_t thread_us, requests;                     /* used in that period */
     uint64_t kill_expiries_us[OVERUSE_KILLS_MAX - 1]; /* expiries of recent kills, oldest first */
 };
@@ -51,7 +51,8 @@ void overuse_log_line(struct app *app, enum log_level level, struct bytes messag
 /* Records that a task was killed for exceeding its CPU budget. May mark the app as exhausted. */
 void overuse_on_kill(const struct task *task);
 
-/* Counts a request to the node if it is a read or a write. */
+/* Counts a request to the node if it is a read or a write. A write is also passed to the on_write
+ * callback of the enclosing hook call. */
 void overuse_on_request(const struct task *task, const char *method);
 /* Notes a write of a commit hook that has been writing without a rest since the given time. */
 void overuse_on_hook_write(struct app *app, uint64_t since_us, const struct task_location *origin);

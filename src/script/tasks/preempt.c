@@ -25,6 +25,9 @@ enum { OVERRUN_SLICES = 10 };
 /* Sentinel error value that kills a task. */
 static char killed;
 
+static void on_count(lua_State *L, lua_Debug *ar);
+
+/* Returns true in simulation, where there is no timer and no CPU clock. */
 static bool counts_instructions(const struct script_host *host)
 {
     return host->options.preempt == NULL;
@@ -54,6 +57,12 @@ uint64_t preempt_used_us(const struct task *task)
     return task->burst_us + (start_us == NOT_READ ? 0 : port->cpu_us(port->ctx) - start_us);
 }
 
+/* used_us is the result of preempt_used_us(), which includes the earlier slices of the burst. */
+static bool is_slice_over(const struct task *task, uint64_t used_us)
+{
+    return used_us - task->burst_us >= task->app->host->options.limits.slice_us;
+}
+
 /* Estimates the CPU time at the start of the slice. Called on the first tick, at most one period
  * later. */
 static void read_slice_cpu(struct script_host *host)
@@ -70,18 +79,19 @@ static void read_slice_cpu(struct script_host *host)
 }
 
 /* Raises the kill error and arms the hook to raise it again at every instruction. */
-static void raise_killed(struct task *task, lua_State *L, lua_Hook hook)
+static void raise_killed(struct task *task, lua_State *L)
 {
     if (!task->raising && !task->closing) {
         task_info_locate_task(task, &task->failed_at);
     }
     task->raising = true;
-    lua_sethook(L, hook, LUA_MASKCOUNT, 1);
+    lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
     lua_pushlightuserdata(L, &killed); /* allocates nothing */
     lua_error(L);
 }
 
-/* After a yield from a hook, Lua would report the line of the previous instruction. */
+/* Records the line at which the task is killed, and returns YIELD_KILL. The scheduler cannot do
+ * this, because after a yield from a hook, Lua reports the line of the previous instruction. */
 static enum yield_kind prepare_kill(struct task *task)
 {
     task_info_locate_task(task, &task->failed_at);
@@ -92,7 +102,7 @@ static enum yield_kind prepare_kill(struct task *task)
  * it cannot yield must check them itself. */
 static void enforce_deadlines_if_overrun(struct task *task, uint64_t used_us)
 {
-    if (!task->closing && used_us - task->burst_us >= task->app->host->options.limits.slice_us) {
+    if (!task->closing && is_slice_over(task, used_us)) {
         task_enforce_deadlines(task);
     }
 }
@@ -103,6 +113,9 @@ uint64_t preempt_budget_us(const struct task *task)
     return task->client == CLIENT_CONSOLE ? min_u64(budget_us, CONSOLE_BUDGET_US) : budget_us;
 }
 
+/* Returns true if a kill was requested, or if the task has used up its CPU budget. The <close>
+ * handlers of a killed task are subject only to their reduced budget. The app manager has no
+ * budget. */
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
     enum { CLOSING_DIVISOR = 5 };
@@ -113,8 +126,6 @@ static bool must_kill(const struct task *task, uint64_t used_us)
     const uint64_t exempt_us = task->client == CLIENT_CONSOLE ? 0 : task->exempt_us;
     return used_us >= budget_us + exempt_us && task->app->kind != SCRIPT_APP_MANAGER;
 }
-
-static void on_count(lua_State *L, lua_Debug *ar);
 
 /* A Lua state has only one hook, so preemption and coverage share this one. */
 static void on_line_or_count(lua_State *L, lua_Debug *ar)
@@ -147,6 +158,8 @@ static void on_resume(lua_State *L, lua_Debug *ar)
     }
 }
 
+/* The count hook, which preempts or kills the running task. In a hook, lua_yield() returns, and the
+ * yield takes effect when the hook does. */
 static void on_count(lua_State *L, lua_Debug *ar)
 {
     (void)ar;
@@ -154,7 +167,7 @@ static void on_count(lua_State *L, lua_Debug *ar)
     struct task *task = host->current;
     ASSERT(task != NULL);
     if (task->raising) {
-        raise_killed(task, L, on_count);
+        raise_killed(task, L);
     }
     if (counts_instructions(host)) {
         host->slice_instructions += INSTRUCTIONS_PER_CHECK;
@@ -165,7 +178,6 @@ static void on_count(lua_State *L, lua_Debug *ar)
     if (task->no_preempt) {
         return; /* rechecked on the next tick */
     }
-    const struct script_limits *limits = &host->options.limits;
     uint64_t used_us = preempt_used_us(task);
     bool can_yield = task->blocked == 0 && lua_isyieldable(L);
     if (!can_yield) {
@@ -173,11 +185,11 @@ static void on_count(lua_State *L, lua_Debug *ar)
     }
     if (must_kill(task, used_us)) {
         if (!can_yield) {
-            raise_killed(task, L, on_count);
+            raise_killed(task, L);
         }
         host->yield = prepare_kill(task);
         lua_yield(L, 0);
-    } else if (can_yield && used_us - task->burst_us >= limits->slice_us) {
+    } else if (can_yield && is_slice_over(task, used_us)) {
         if (counts_instructions(host)) {
             lua_sethook(L, on_resume, lua_gethookmask(L), 1);
         }
@@ -250,7 +262,9 @@ void preempt_enter(struct task *task, lua_State *L)
     preempt_switch(L);
     if (counts_instructions(host) && !task->raising) {
         host->slice_instructions += INSTRUCTIONS_PER_SWITCH;
-        bool check_now = preempt_used_us(task) >= task->burst_us + host->options.limits.slice_us;
+        /* Setting the hook resets its counter, so frequent switches could keep it from ever firing.
+         * on_resume() is left in place, because it installs the counting hook itself. */
+        const bool check_now = is_slice_over(task, preempt_used_us(task));
         if (check_now || lua_gethook(L) != on_resume) {
             set_counting_hook(host, L, check_now ? 1 : INSTRUCTIONS_PER_CHECK);
         }
@@ -283,10 +297,11 @@ void preempt_check_budget(lua_State *L, uint64_t instructions)
     uint64_t used_us = preempt_used_us(task);
     enforce_deadlines_if_overrun(task, used_us);
     if (task->raising || must_kill(task, used_us)) {
-        raise_killed(task, L, on_count);
+        raise_killed(task, L);
     }
 }
 
+/* The loop of preempt_run_steps(), and its continuation after a preemption. */
 static int continue_steps(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -301,10 +316,11 @@ static int continue_steps(lua_State *L, int status, lua_KContext ctx)
         }
         host->slice_instructions += INSTRUCTIONS_PER_STEP;
         uint64_t used_us = preempt_used_us(task);
+        /* NOT_READ is the largest value, so the first reading becomes the start of the call. */
         steps->start_us = min_u64(steps->start_us, used_us);
         task->exempt_us = max_u64(task->exempt_us, used_us - steps->start_us);
         bool is_killed = must_kill(task, used_us);
-        if (is_killed || used_us - task->burst_us >= host->options.limits.slice_us) {
+        if (is_killed || is_slice_over(task, used_us)) {
             host->yield = is_killed ? prepare_kill(task) : YIELD_PREEMPT;
             return lua_yieldk(L, 0, ctx, continue_steps);
         }

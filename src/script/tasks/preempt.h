@@ -25,7 +25,8 @@ void preempt_stop(struct script_host *host);
 /* Mark the start and end of a task's time slice. */
 void preempt_begin(struct task *task);
 void preempt_end(struct task *task);
-/* Records L as the running coroutine. */
+/* Records L as the running coroutine, and arms its hook if necessary. In simulation, this also
+ * charges the cost of a switch. */
 void preempt_enter(struct task *task, lua_State *L);
 /* Like preempt_enter() for a switch that the script did not request, so it is free in simulation.
  * Does nothing outside a task. */

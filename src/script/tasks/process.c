@@ -26,7 +26,9 @@ uint32_t process_count_running(const struct app *app)
     uint32_t count = 0;
     const struct process *p;
     LIST_FOREACH (p, &app->host->processes, link) {
-        count += !p->exited && strcmp(p->app->name, app->name) == 0;
+        if (!p->exited && strcmp(p->app->name, app->name) == 0) {
+            count++;
+        }
     }
     return count;
 }
@@ -91,12 +93,14 @@ static void remove_process(struct process *p)
     free(p);
 }
 
+/* Passes p->release as the ID of the call, so process_on_released() follows unless that is 0. */
 static void port_release(struct script_host *host, const struct process *p)
 {
     host->options.processes->release(host->options.processes->ctx, p->release, p->id);
 }
 
-/* Returns false if the release will complete asynchronously. */
+/* Frees p and returns true if the process has exited and no release is pending. Otherwise, kills it
+ * unless that has been done, and process_on_released() frees it later. */
 static bool release(struct script_host *host, struct process *p)
 {
     if (p->release != 0) {
@@ -162,7 +166,8 @@ void process_on_released(struct script_host *host, uint64_t call)
             struct task *owner = p->owner;
             struct task *keeper = p->keeper;
             remove_process(p);
-            /* The end of a task can free its ancestors. A keeper has no children, so it comes last. */
+            /* The end of a task can free its ancestors, so the owner might not survive the end of
+             * the keeper. The reverse is safe, because a keeper has no children. */
             if (owner != NULL) {
                 task_try_finish(owner);
             }

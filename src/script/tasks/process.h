@@ -1,9 +1,10 @@
 /* Ownership of processes started by scripts through port/process.h. Each process belongs to a task
- * or app and is killed when its owner finishes. A process with a keeper (exclusive.h) has two owners,
- * and is killed when the first one finishes.
+ * or app and is killed when its owner finishes. A process with a keeper (exclusive.h) has two
+ * owners, and is killed when the first one finishes.
  *
- * A task finishes only after its processes and their descendants have exited. Leadership transfers,
- * lock releases and reloads therefore wait for them too. */
+ * To release a process is to kill it if it is still running, and to free its record once it has
+ * exited. A task finishes only after its processes and their descendants have exited. Leadership
+ * transfers, lock releases and reloads therefore wait for them too. */
 #ifndef MK_SCRIPT_TASKS_PROCESS_H
 #define MK_SCRIPT_TASKS_PROCESS_H
 
@@ -41,9 +42,11 @@ void process_add(struct app *app, struct task *owner, struct task *keeper, uint6
                  const struct process_spec *spec);
 /* Returns the number of an app's processes that have not exited, in all of its generations. */
 uint32_t process_count_running(const struct app *app);
-/* Returns true if a process in the scope has been killed but has not exited yet. */
+/* Returns true if a process in the scope (struct process_scopes) has been killed but has not exited
+ * yet. */
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
-/* Returns true if the task or a descendant owns a process that has not been released. */
+/* Returns true if the task or a descendant owns a process that has not been released. A process
+ * with a keeper counts only for the keeper. */
 bool process_exists_under(const struct task *ancestor);
 /* Returns true if the process or one of its descendants may still be running. */
 bool process_is_running(struct script_host *host, uint64_t id);
@@ -54,12 +57,13 @@ void process_fail(struct script_host *host, uint64_t id, enum err err);
 /* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
 void process_release(struct script_host *host, uint64_t id);
 /* Completes a release call, which may allow the owners to finish. Ignores unknown call IDs. */
-void process_on_released(struct script_host *host, uint64_t release);
+void process_on_released(struct script_host *host, uint64_t call);
 /* Release all processes of a task or app. Return true if all have already exited. */
 bool process_release_by_task(struct task *owner);
 bool process_release_by_app(struct app *app);
-/* Detach the remaining processes from an owner that is being destroyed. */
+/* Removes a task that is ending as the owner or keeper of its remaining processes. */
 void process_detach_task(const struct task *owner);
+/* Kills the processes of an app that is being freed, and drops their records without waiting. */
 void process_detach_app(struct app *app);
 
 #endif

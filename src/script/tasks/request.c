@@ -21,6 +21,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
+/* Passes a request to the node, on behalf of the running task if there is one. Consumes params. */
 static void submit_request(struct script_host *host, uint64_t id, const char *method,
                            struct buffer *params)
 {
@@ -38,7 +39,8 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
         request->account = host->current->account;
         request->ignores_soft_limit = heap_claim_is_finisher(host->current);
         struct span *span = span_begin_request(host->current->app, request);
-        if (id == host->current->request_id) {
+        const bool is_awaited = id == host->current->request_id;
+        if (is_awaited) {
             host->current->request = span;
         } else {
             span_end(&span, "sent");
@@ -50,7 +52,8 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
     host->options.request(host->options.ctx, request);
 }
 
-/* The slot bits are zero, so request_table_take() never matches these IDs. */
+/* The low 32 bits of an ID from request_table_add() are never zero, so these IDs match none of
+ * those. */
 uint64_t request_internal_id(struct script_host *host)
 {
     return ++host->internal_requests << 32;
@@ -89,8 +92,10 @@ static int push_failure(lua_State *L, const struct task *task)
     return 2;
 }
 
+/* Only an error of the node can come with further fields; see push_failure(). */
 enum responder { FROM_NODE, FROM_PORT };
 
+/* Implements request_result(). limits may be NULL for the defaults. */
 static int decode_result(lua_State *L, enum responder responder, const struct value_limits *limits)
 {
     enum task_wake wake = task_wake_reason(L);
@@ -122,7 +127,7 @@ int request_on_done(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     if (request_result(L) == 2) {
-        return 2;
+        return 2; /* nil and the error */
     }
     lua_pushboolean(L, true);
     return 1;
@@ -142,7 +147,9 @@ static int on_reply(lua_State *L, int status, lua_KContext ctx)
     return decode_result(L, FROM_NODE, NULL);
 }
 
-/* The node's own limits are several times as high, so one app cannot cause another to reach them. */
+/* Returns true if the app's limits leave room for the request. Otherwise, records a warning for the
+ * app. The node's own limits are several times as high, so one app cannot cause another to reach
+ * them. */
 static bool admit(const struct task *task, struct request_cost cost)
 {
     enum { FILE_OPERATIONS_MAX = 1024, MIB_MAX = SCRIPT_REQUESTS_BYTES_MAX >> 20 };
@@ -251,6 +258,8 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
 static void report_machine_error(const struct task *task, const char *message)
 {
     struct app *app = task->app;
+    /* An authenticated HTTP request acts for the app, unless it runs with the user's
+     * permissions. */
     const bool acts_for_client =
         (task->client != CLIENT_NONE && task->client != CLIENT_HTTP) || task->principal.size > 0;
     if (!acts_for_client && app->uncaught.message == NULL) {

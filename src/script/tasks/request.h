@@ -24,7 +24,7 @@ void request_add_to_label(const struct app *app, const char *words, const char *
                           struct call_label *label);
 
 /* The individual steps of request_wait(), for requests to ports. request_begin() returns an ID for
- * script_host_reply(), or 0 if the app has reached a limit on its pending requests.
+ * script_host_reply(), or 0 if the app or the user has reached a limit on pending requests.
  * request_await() blocks until the reply or until_us, then continues in k. Nothing may raise
  * between the two calls. */
 uint64_t request_begin(lua_State *L, struct request_cost cost);

@@ -41,6 +41,7 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
 
 struct request_slot *request_table_find(const struct request_table *all, uint64_t id)
 {
+    /* For an ID from request_internal_id(), this wraps around and is out of range. */
     const uint32_t slot = (uint32_t)id - 1;
     if (slot >= all->count) {
         return NULL;
@@ -67,7 +68,7 @@ struct task *request_table_take(struct request_table *all, uint64_t id)
         return NULL;
     }
     free_slot(all, s);
-    return s->task;
+    return s->task; /* free_slot() leaves this field intact. */
 }
 
 void request_table_abandon(struct request_table *all, uint64_t id)

@@ -1,5 +1,6 @@
-/* Table of pending task requests. An ID combines a slot and a generation, so late replies to
- * canceled requests are ignored. */
+/* Table of pending task requests. An ID has the generation of a slot in its high 32 bits and the
+ * slot + 1 in its low ones. It is therefore never 0, and a late reply to a canceled request matches
+ * nothing. */
 #ifndef MK_SCRIPT_TASKS_REQUEST_TABLE_H
 #define MK_SCRIPT_TASKS_REQUEST_TABLE_H
 
@@ -25,17 +26,17 @@ struct request_slot {
     struct task *task; /* NULL if it has stopped waiting */
     struct request_cost cost;
     struct share_claim claim;
-    uint32_t generation;
-    uint32_t next_free; /* slot + 1; 0: none */
+    uint32_t generation; /* incremented each time the slot is used */
+    uint32_t next_free;  /* slot + 1; 0: none */
 };
 
 /* A zeroed table is empty. */
 struct request_table {
     struct request_slot *slots;
-    uint32_t count;
+    uint32_t count; /* of slots, including free ones */
     uint32_t capacity;
-    uint32_t free;
-    uint32_t pending;
+    uint32_t free;           /* head of the list of free slots, encoded like next_free */
+    uint32_t pending;        /* number of slots in use */
     struct share_pool users; /* requests of tasks that serve a client */
 };
 

@@ -3,6 +3,7 @@
 #include "base/min.h"
 #include "script/tasks/task.h"
 
+/* After BUSY_US_MAX of long bursts, an app rests for a fraction of their time; see run_queue.h. */
 enum { BUSY_US_MAX = 100000, REST_DIVISOR = 10, REST_US_MAX = 100000 };
 
 /* ---- queues ---------------------------------------------------------------------------------- */
@@ -100,26 +101,37 @@ static bool has_ready_tasks(const struct app_schedule *s)
     return !TAILQ_EMPTY(&s->ready) || !TAILQ_EMPTY(&s->users_ready);
 }
 
+/* Returns the queue in which a ready task must wait for the end of a rest or for memory, or NULL if
+ * it may run. A preempted task always may, because nothing else in its app can run until its burst
+ * ends. */
+static struct task_list *admit(struct task *task)
+{
+    struct app_schedule *s = &task->app->schedule;
+    if (task == s->preempted) {
+        return NULL;
+    }
+    if (deadline_is_set(&s->rest) && !task->is_urgent) {
+        return &s->postponed;
+    }
+    return heap_claim_admit(task);
+}
+
 /* Dequeues a task, and runs it for one slice unless it must be postponed. May free the task. */
 static void run_or_postpone(struct quantum *quantum, struct task *task)
 {
     struct script_host *host = quantum->app->host;
-    struct app_schedule *s = &quantum->app->schedule;
     run_queue_remove(task);
-    if (task != s->preempted) {
-        const bool must_rest = deadline_is_set(&s->rest) && !task->is_urgent;
-        task->queue = must_rest ? &s->postponed : heap_claim_admit(task);
-    }
+    task->queue = admit(task);
     if (task->queue != NULL) {
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
         return;
     }
-    task_run(task, quantum->now_us - host->spent_us);
+    task_run(task, quantum->now_us - host->spent_us); /* It expects the time of the clock. */
     quantum->now_us = host_now_us(host) + host->spent_us;
 }
 
-/* Tasks that become ready meanwhile wait for the next quantum, so that hooks and timers can
- * start. */
+/* Runs the tasks in the queue `ready`, which must not be empty. Tasks that become ready meanwhile
+ * wait for the next quantum, so that hooks and timers can start. */
 static void run_own_tasks(struct app *app)
 {
     struct task_list *queue = &app->schedule.ready;
@@ -131,6 +143,7 @@ static void run_own_tasks(struct app *app)
     } while (task != last && !TAILQ_EMPTY(queue) && !is_over(&quantum));
 }
 
+/* Moves all tasks of the user to the back of the queue, in their order. */
 static void move_to_back(struct task_list *queue, share_id user)
 {
     struct task_list moved = TAILQ_HEAD_INITIALIZER(moved);
@@ -144,7 +157,8 @@ static void move_to_back(struct task_list *queue, share_id user)
     TAILQ_CONCAT(queue, &moved, run_link);
 }
 
-/* If the time runs out, the user whose task ran last moves to the back of the queue. */
+/* Runs the tasks in the queue `users_ready`. If the time runs out, the user whose task ran last
+ * moves to the back of the queue, so that the other users come first in the next quantum. */
 static void run_users_tasks(struct app *app)
 {
     enum { TASKS_MAX = 256 };
@@ -163,8 +177,8 @@ static void run_users_tasks(struct app *app)
 static void run_quantum(struct app *app)
 {
     struct app_schedule *s = &app->schedule;
-    /* A queue whose burst continues starts no other, or two long bursts in a row could keep the other
-     * queue waiting forever. */
+    /* A preempted burst continues first, and uses up the turn of its queue. If that queue could
+     * then start another long burst, the other queue might never run. */
     const struct task_list *continued = s->preempted != NULL ? queue_of(s->preempted) : NULL;
     if (continued != NULL) {
         struct quantum quantum = begin_quantum(app);
@@ -185,6 +199,7 @@ static void run_quantum(struct app *app)
 
 void run_queue_run_round(struct script_host *host)
 {
+    /* An app that still has ready tasks goes to the back, so the list may never become empty. */
     struct app *app, *last = TAILQ_LAST(&host->ready_apps, app_list);
     while ((app = TAILQ_FIRST(&host->ready_apps)) != NULL) {
         run_quantum(app);
@@ -210,6 +225,7 @@ void run_queue_end_burst(struct task *task)
 {
     struct script_host *host = task->app->host;
     struct app_schedule *s = &task->app->schedule;
+    /* These are the two kinds of bursts that count toward a rest; see run_queue.h. */
     if (task->has_overrun ||
         (s->urgent_count > 0 && task->burst_us >= host->options.limits.slice_us)) {
         s->busy_us += task->burst_us;
@@ -233,7 +249,10 @@ void run_queue_end_burst(struct task *task)
 
 void run_queue_set_urgent(struct task *task, bool is_urgent)
 {
-    task->app->schedule.urgent_count -= task->is_urgent;
-    task->app->schedule.urgent_count += is_urgent;
+    if (is_urgent && !task->is_urgent) {
+        task->app->schedule.urgent_count++;
+    } else if (!is_urgent && task->is_urgent) {
+        task->app->schedule.urgent_count--;
+    }
     task->is_urgent = is_urgent;
 }

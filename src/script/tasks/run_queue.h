@@ -35,10 +35,10 @@ struct app_schedule {
     TAILQ_ENTRY(app) quantum_link;
     struct task *preempted;   /* task in the middle of a burst, or NULL */
     uint64_t preempted_at_us; /* time of the first preemption of that burst */
-    uint64_t blocked_us; /* total time for which tasks that are not urgent have blocked the app */
-    uint32_t urgent_count;
-    uint64_t busy_us;     /* CPU time of the long bursts since the last rest */
-    struct deadline rest; /* set during a rest */
+    uint64_t blocked_us;   /* total time for which tasks that are not urgent have blocked the app */
+    uint32_t urgent_count; /* number of urgent tasks, whether or not they are ready */
+    uint64_t busy_us;      /* CPU time of the long bursts since the last rest */
+    struct deadline rest;  /* set during a rest */
 };
 
 void run_queue_init(struct app *app);

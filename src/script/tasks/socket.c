@@ -36,6 +36,8 @@ struct script_socket *script_socket_find(const struct app *app, uint64_t id)
     return NULL;
 }
 
+/* Closes the handle and frees s. If `resets` is set, the connection is reset and its data is
+ * discarded. */
 static void free_socket(struct script_socket *s, bool resets)
 {
     struct script_host *host = s->app->host;
@@ -79,7 +81,9 @@ void script_socket_abort(struct script_socket *s)
 {
     struct script_host *host = s->app->host;
     if (s->is_draining) {
-        /* Finishing the owner here could free a task that the caller still uses. */
+        /* The owner may be waiting for this socket, and finishing it here could free a task that
+         * the caller still uses. With its time used up, the socket is freed by an immediate poll
+         * instead. */
         s->until_us = 0;
         deadline_set(&host->deadlines, &s->poll, host_now_us(host));
     } else {
@@ -97,6 +101,8 @@ bool script_socket_close(struct script_socket *s, bool is_interrupted)
         free_socket(s, false);
         return true;
     }
+    /* Only data that was sent under a lease holds up the owner. The app takes over any other
+     * socket. */
     if (!s->has_leased_data) {
         s->owner = NULL;
     }

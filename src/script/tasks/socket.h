@@ -28,7 +28,8 @@ struct script_socket {
     bool has_leased_data;             /* the last send was governed by a lease */
     bool is_sending;                  /* the kernel has accepted only a part of the last send */
     uint64_t until_us; /* time at which unacknowledged data is discarded, or UINT64_MAX */
-    bool is_datagram, is_draining;
+    bool is_datagram;
+    bool is_draining; /* it has been closed, and Lua can no longer refer to it */
     uint64_t poll_us; /* while draining: the time between two checks */
     struct deadline poll;
     LIST_ENTRY(script_socket) link;
@@ -40,11 +41,11 @@ struct script_socket *script_socket_add(struct app *app, struct task *owner, voi
 /* Returns NULL if the socket has been closed. */
 struct script_socket *script_socket_find(const struct app *app, uint64_t id);
 
-/* Resets a socket and discards its data. */
+/* Resets a socket and discards its data. May free s. */
 void script_socket_abort(struct script_socket *s);
 /* Starts to drain a socket. If the task that has used it was interrupted, a socket that has sent
  * under a lease is aborted instead, so that the peer does not take its data for complete. Returns
- * false if the owner must wait for the socket. */
+ * false if the owner must wait for the socket. May free s. */
 bool script_socket_close(struct script_socket *s, bool is_interrupted);
 /* Closes the sockets of a finished task. Returns false while the task must wait for one. */
 bool script_socket_close_by_task(struct task *owner);

@@ -12,7 +12,10 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { CLOCK_STEP_US = 50000, PATH_SEGMENT_BYTES_MAX = 19 };
+enum {
+    CLOCK_STEP_US = 50000,       /* A larger change of the wall clock's offset is adopted. */
+    PATH_SEGMENT_BYTES_MAX = 19, /* A longer segment of a URL is hidden. */
+};
 
 static bool is_library_line(const char *line)
 {
@@ -31,6 +34,7 @@ static void format_location(const struct task_location *location, struct script_
     }
 }
 
+/* Tells the task that saves the trace that there is something new to read. */
 static void mark_changed(struct tracing *t)
 {
     t->has_changed = true;
@@ -72,6 +76,8 @@ static bool is_hook_call(const struct task *task)
     return task_has(task, TRAIT_HAS_HOOK) && task->on_finish != NULL;
 }
 
+/* Begins a span at the script line of the running task. Returns NULL if the action is not
+ * traced. */
 static struct span *begin_action(struct app *app, const struct action *what)
 {
     const struct task *task = app->host->current;
@@ -80,7 +86,8 @@ static struct span *begin_action(struct app *app, const struct action *what)
     }
     struct span *s = new_span(app, what, action_is_background(what));
     script_host_call_site(app->host, &s->site);
-    /* A tail call removes the callback from the stack, but its registration is known. */
+    /* If the stack has no line of the script, as after a tail call into the library, the span gets
+     * the line that has registered the enclosing callback. */
     for (; task != NULL && !has_script_line(&s->site); task = task->parent) {
         if (task->run != NULL && task->run->site.line[0] != 0) {
             text_copy(s->site.line, sizeof s->site.line, task->run->site.line);
@@ -124,10 +131,11 @@ struct span *span_begin_http(struct app *app, const struct http_spec *spec)
                       url_host_text(spec->url, host));
     const char *rest = app->withheld_error != NULL ? "/..." : spec->url->target;
     while (*rest == '/' && url.size < ACTION_SUBJECT_MAX) {
-        size_t size = strcspn(rest + 1, "/?;");
-        buffer_add_bytes(&url, size <= PATH_SEGMENT_BYTES_MAX ? bytes_of(rest, size + 1)
-                                                              : bytes_of_string("/..."));
-        rest += size + 1;
+        const size_t size = strcspn(rest + 1, "/?;");
+        const struct bytes with_slash = bytes_of(rest, size + 1);
+        buffer_add_bytes(&url,
+                         size <= PATH_SEGMENT_BYTES_MAX ? with_slash : bytes_of_string("/..."));
+        rest += with_slash.size;
     }
     struct span *s = span_begin(app, ACTION_HTTP, spec->method, buffer_text(&url));
     buffer_close(&url);
@@ -145,15 +153,21 @@ void span_begin_run(struct task *task, const struct task_location *origin)
 
 /* ---- ending ---------------------------------------------------------------------------------- */
 
-/* The result borrows from the span and from tracing.site. */
+/* The wall clock has only milliseconds, so records use the monotonic time plus an offset. The
+ * offset changes only if the wall clock has stepped, which preserves the order of close actions. */
+static void update_wall_offset(struct script_host *host, uint64_t now_us)
+{
+    const int64_t offset_us = clock_wall_ms(host->options.clock) * 1000 - (int64_t)now_us;
+    if (llabs(offset_us - host->tracing.wall_offset_us) > CLOCK_STEP_US) {
+        host->tracing.wall_offset_us = offset_us;
+    }
+}
+
+/* The result borrows from the span and from tracing.site, which the next call overwrites. */
 static struct trace_entry to_entry(const struct span *s, const char *outcome, uint64_t now_us)
 {
     struct tracing *t = &s->host->tracing;
-    /* The wall clock has only milliseconds. A fixed offset preserves the order of close actions. */
-    int64_t offset_us = clock_wall_ms(s->host->options.clock) * 1000 - (int64_t)now_us;
-    if (llabs(offset_us - t->wall_offset_us) > CLOCK_STEP_US) {
-        t->wall_offset_us = offset_us;
-    }
+    update_wall_offset(s->host, now_us);
     buffer_clear(&t->site);
     write_array(&t->site, 5);
     write_u64(&t->site, s->version);
@@ -172,6 +186,8 @@ static struct trace_entry to_entry(const struct span *s, const char *outcome, ui
                                 .index = s->index};
 }
 
+/* Records the span unless it is quiet, frees it and clears the slot. Returns the result of
+ * trace_add(), or zeros for a quiet span. */
 static struct trace_run finish(struct span **slot, const char *outcome)
 {
     struct span *s = *slot;
@@ -208,6 +224,12 @@ void span_end_with_status(struct span **slot, const char *prefix, int status)
     }
 }
 
+/* The call of any other state machine is named MACHINE.NAME, and its reply has no known fields. */
+static bool is_kv_write(const struct action *what)
+{
+    return what->kind == ACTION_WRITE && strchr(what->call, '.') == NULL;
+}
+
 void span_end_with_reply(struct span **slot, enum err err, struct bytes reply)
 {
     struct span *s = *slot;
@@ -215,13 +237,18 @@ void span_end_with_reply(struct span **slot, enum err err, struct bytes reply)
         return;
     }
     if (err != ERR_OK) {
+        /* Every error is recorded, except that a timeout is an ordinary result of a blocking
+         * call. */
         s->is_quiet = s->what.is_blocking && err == ERR_TIMEOUT;
     } else if (s->what.kind == ACTION_HTTP) {
-        span_end_with_status(slot, "", (int)view_as_u64(view_at(reply, 0)));
-    } else if (s->what.kind == ACTION_WRITE && strchr(s->what.call, '.') == NULL) {
-        s->index = view_u64(reply, "index"); /* The reply of another machine than kv is a value. */
+        const int http_status = (int)view_as_u64(view_at(reply, 0));
+        span_end_with_status(slot, "", http_status);
+        return;
+    } else if (is_kv_write(&s->what)) {
+        s->index = view_u64(reply, "index");
         if (strcmp(s->what.call, "txn") == 0 && !view_bool(reply, "succeeded")) {
             span_end(slot, "mismatch");
+            return;
         }
     }
     span_end(slot, err_name(err));
@@ -236,6 +263,7 @@ static const char *describe_outcome(const struct task *task)
     if (task->canceled == ERR_TIMEOUT) {
         return "timeout";
     }
+    /* A task that has not ended is being dropped with its app. */
     return names[task->state == TASK_ENDED ? task->outcome : TASK_WAS_CANCELED];
 }
 
@@ -297,6 +325,8 @@ void span_add_error(struct app *app, const char *where, const char *traceback)
 
 /* ---- reading --------------------------------------------------------------------------------- */
 
+/* Writes the fields `pending` and `omitted` for the spans of an app, or of all apps if the name is
+ * empty. */
 static void write_pending(struct script_host *host, const char *app, struct buffer *out)
 {
     struct buffer items = {0};

@@ -20,7 +20,7 @@ struct span {
     uint64_t version; /* app version */
     uint64_t started_us;
     uint64_t index; /* see struct trace_entry */
-    bool is_quiet;  /* recorded only if it fails */
+    bool is_quiet;  /* neither listed nor recorded, unless its reply is an error */
 };
 
 /* These begin an action of the running task. */

@@ -11,8 +11,8 @@ void stalls_note_activity(struct task *task, uint64_t now_us)
     for (; task != NULL; task = task->parent) {
         struct task_stalls *stalls = &task->stalls;
         const uint64_t gap_us = now_us - stalls->active_us;
-        if (task_has(task, TRAIT_OWNER) && gap_us > PAUSE_MIN_US && gap_us > stalls->pause_us &&
-            !process_exists_under(task)) {
+        const bool is_longest = gap_us > PAUSE_MIN_US && gap_us > stalls->pause_us;
+        if (task_has(task, TRAIT_OWNER) && is_longest && !process_exists_under(task)) {
             stalls->previous_pause_us = stalls->pause_us;
             stalls->pause_us = gap_us;
             stalls->pause_end_us = now_us;
@@ -23,13 +23,15 @@ void stalls_note_activity(struct task *task, uint64_t now_us)
 
 static void add_timeout(struct task_stalls *stalls, uint64_t since_us, uint64_t now_us)
 {
-    /* A pause within the call must not count twice, whether it has ended or is about to. */
+    /* A pause within the call must not count in addition to the call. One that has ended is
+     * withdrawn, and advancing active_us discards the one that is still in progress. */
     if (stalls->pause_end_us > since_us) {
         stalls->pause_us = stalls->previous_pause_us;
         stalls->pause_end_us = 0;
     }
     stalls->active_us = now_us;
-    /* Neither must the time in which calls overlap. */
+    /* Calls can overlap, so only the time after the last timeout is new. This call may also have
+     * spanned the gaps between earlier ones, so the total is at least its own length. */
     const uint64_t new_us = now_us - max_u64(since_us, stalls->timeouts_end_us);
     stalls->timeouts_us = max_u64(stalls->timeouts_us + new_us, now_us - since_us);
     stalls->timeouts_end_us = now_us;
@@ -47,7 +49,8 @@ void stalls_note_timeout(struct task *task, uint64_t since_us)
 
 void stalls_note_request_timeout(struct task *task)
 {
-    /* A wait for the output of a program has no span. */
+    /* A timeout is an ordinary result of a blocking call, and of a wait for the output of a
+     * program, which has no span. */
     if (task->request != NULL && !task->request->what.is_blocking) {
         stalls_note_timeout(task, task->waiting_since_us);
     }

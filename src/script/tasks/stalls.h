@@ -1,5 +1,5 @@
-/* Measures for how long an owner (failure.h) has been stalled, by which work that never gets anywhere
- * is recognized (lua/moonkeeper/work/stability.lua). That time is the sum of two parts:
+/* Measures for how long an owner (failure.h) has been stalled. lua/moonkeeper/work/stability.lua
+ * uses that time to recognize work that makes no progress. It is the sum of two parts:
  *
  *   - all the time that the owner or its descendants have spent in calls that timed out;
  *   - the longest other pause, in which none of these tasks ran and none had a process. */
