@@ -383,18 +383,19 @@ local function wait_for_node(node, group)
   end
 end
 
-local function is_available_host(member)
+local function is_available_host(member, includes_offline)
   if member.id == me then
     return true
   end
-  return member.online and not mk.unstable.job.is_witness(member.id)
+  return (member.online or includes_offline) and not mk.unstable.job.is_witness(member.id)
 end
 
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
-function parts.for_each_host(fn)
+---@param includes_offline boolean? Whether to call fn for the offline members too.
+function parts.for_each_host(fn, includes_offline)
   -- math.huge is the limit on concurrent calls.
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if is_available_host(member) then
+    if is_available_host(member, includes_offline) then
       fn(member.id)
     end
   end)
@@ -403,11 +404,14 @@ end
 --- Waits until the other reachable nodes have tried to stop their leftover units, if the group is new.
 --- During a trial, that includes the nodes that do not have the group yet.
 function parts.wait_for_leftovers(group)
+  -- When all nodes start together, one can be stopping its leftovers before it counts as online. Later,
+  -- asking an offline node would only delay the failover from it.
+  local includes_offline = parts.is_rolling_out(group)
   parts.for_each_host(function(node)
     if node ~= me then
       wait_for_node(node, group)
     end
-  end)
+  end, includes_offline)
 end
 
 return parts

@@ -379,6 +379,14 @@ t.it("a command that hangs does not delay the start once the leftovers have stop
   hosts:wait_running(1, PARTS, 10000)
 end)
 
+t.it("the start waits for the leftovers of a node that does not count as online yet", function()
+  local hosts <close>, c = new(web())
+  hosts:start_unit(3, UNIT)
+  hosts.stop_ms[UNIT] = 3000
+  c:start()
+  hosts:wait_running(1, PARTS, 10000)
+end, { seeds = 12 })
+
 t.it("a leftover that cannot be stopped and ignored watchdog timers are reported [slow]", function()
   local hosts <close>, c, net = new(web())
   hosts:start_unit(2, MOUNT)
