@@ -68,7 +68,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 ---@field position integer Position of this node in `prefer`, or the first one beyond that list.
 ---@field is_declared boolean True if the singleton is part of the app's version.
 ---@field is_declared_idle true? Set while the script has declared that there is nothing to do.
----@field stopped boolean? True once the script has called stop().
+---@field is_withdrawn boolean? True once the script has called stop(). An operator's stop is an order.
 ---@field will_restart boolean? True if the script is going to create the singleton again.
 ---@field move_request table? Control record of the last `moonkeeper singletons move`.
 ---@field move_version integer? Version of that record.
@@ -197,7 +197,7 @@ end
 local function list_declared()
   local work = {}
   for _, self in pairs(by_name) do
-    if not self.stopped then
+    if not self.is_withdrawn then
       work[self.title] = self.is_declared
     end
   end
@@ -422,7 +422,7 @@ end
 -- finished.
 function Singleton:stop(opts)
   names.check_options(opts, { will_restart = "boolean" }, 2)
-  self.stopped = true
+  self.is_withdrawn = true
   self.will_restart = opts and opts.will_restart
   candidate.update(self)
   core.wait_task(self.task)

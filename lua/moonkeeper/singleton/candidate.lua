@@ -92,7 +92,7 @@ local function wait_for_rivals(self)
   return is_open(self)
 end
 
--- Waits until no other version of the app keeps the singleton from starting, or until it is stopped.
+-- Waits until no other version of the app keeps the singleton from starting, or the candidate must exit.
 local function wait_for_succession(self)
   -- Only a singleton that is part of a deployed version takes part in the succession.
   if not self.is_declared then
@@ -107,8 +107,8 @@ local function wait_for_succession(self)
   end
   succession.wait(self.title, function(ms, reason)
     set_reason(reason)
-    state.wait_until(self, state.is_stopped, ms)
-    return state.is_stopped(self)
+    state.wait_until(self, state.must_exit, ms)
+    return state.must_exit(self)
   end)
   set_reason(nil)
 end
@@ -253,14 +253,14 @@ local function should_campaign(self)
 end
 
 local function needs_action(self)
-  return state.is_stopped(self) or must_decline(self) or should_campaign(self)
+  return state.must_exit(self) or must_decline(self) or should_campaign(self)
 end
 
-local function is_reserved_or_stopped(self)
-  return state.is_stopped(self) or reservation.get(self.name)
+local function is_reserved_or_exiting(self)
+  return state.must_exit(self) or reservation.get(self.name)
 end
 
---- Runs until the singleton or the app is stopped.
+--- Runs until the script withdraws the singleton or the app stops.
 function candidate.run(self)
   core.spawn(outages.monitor, self, state.find_obstacle, state.update)
   if self.check then
@@ -272,18 +272,18 @@ function candidate.run(self)
   -- `wait_reason`, that node would report the wait as an outage.
   wait_for_succession(self)
   state.wait_until(self, function()
-    return state.is_eligible(self) or is_reserved_or_stopped(self)
+    return state.is_eligible(self) or is_reserved_or_exiting(self)
   end)
   -- When all nodes start together, the most preferred one becomes the first holder.
   if self.position > 1 and not self.last_holder then
     -- With three preferred nodes and the default check interval of 1 s, the second waits for 166 ms,
     -- the third for 333 ms, and an unlisted node for 500 ms.
     local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
-    state.wait_until(self, is_reserved_or_stopped, stagger_ms * (self.position - 1) // #self.prefer)
+    state.wait_until(self, is_reserved_or_exiting, stagger_ms * (self.position - 1) // #self.prefer)
   end
   while true do
     state.wait_until(self, needs_action)
-    if state.is_stopped(self) then
+    if state.must_exit(self) then
       return
     end
     local retry_ms = core.now_ms() + RETRY_MS
@@ -296,7 +296,7 @@ function candidate.run(self)
     self.is_resuming = false
     self.moved_by = nil
     state.update(self)
-    state.wait_until(self, state.is_stopped, math.max(0, retry_ms - core.now_ms()))
+    state.wait_until(self, state.must_exit, math.max(0, retry_ms - core.now_ms()))
   end
 end
 

@@ -54,8 +54,10 @@ local state = {}
 
 local me = core.info().id
 
-function state.is_stopped(self)
-  return self.stopped or holder.is_app_stopping()
+-- Returns true if this candidate is ending for good, because the script has withdrawn it or the app is
+-- stopping. In contrast, a candidate in the state "stopped" remains, and waits for the operator's next order.
+function state.must_exit(self)
+  return self.is_withdrawn or holder.is_app_stopping()
 end
 
 -- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
@@ -122,7 +124,7 @@ end
 -- Returns true if this node may fill a vacancy.
 function state.is_eligible(self)
   local has_views = keys.is_synced and orders.is_synced and nodes.is_synced()
-  if not has_views or state.is_stopped(self) then
+  if not has_views or state.must_exit(self) then
     return false
   end
   local obstacle = state.find_obstacle(self)
@@ -168,7 +170,7 @@ end
 -- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
 -- singleton until it has a successor.
 function state.find_reason_to_release(self)
-  if state.is_stopped(self) then
+  if state.must_exit(self) then
     return "the singleton was stopped"
   end
   local obstacle, reason = state.find_obstacle(self)
@@ -217,7 +219,9 @@ end
 
 -- Tells singleton.rivals whether the singleton is among the vacant ones to spread over the nodes.
 function state.count_for_spreading(self)
-  local needs_holder = not self.stopped and not self.is_idle and not keys.get(self.name, "holder")
+  local needs_holder = not self.is_withdrawn
+    and not self.is_idle
+    and not keys.get(self.name, "holder")
   if not needs_holder or not nodes.allows(self) then
     return rivals.count(self, nil)
   end

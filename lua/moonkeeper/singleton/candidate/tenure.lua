@@ -198,7 +198,7 @@ function tenure.keep(held, find_remains)
   local is_removed = holder.is_app_stopping()
     and not holder.is_app_restarting()
     and not core.is_node_stopping()
-  local is_planned_stop = is_restart or state.is_stopped(self)
+  local is_planned_stop = is_restart or state.must_exit(self)
   if not is_healthy or is_removed or not is_planned_stop then
     return nil
   end
@@ -377,7 +377,7 @@ local function may_return(self)
   if self.will_restart or holder.is_app_restarting() then
     return true
   end
-  return self.stopped and core.is_deploying_settings()
+  return self.is_withdrawn and core.is_deploying_settings()
 end
 
 -- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
@@ -405,12 +405,12 @@ local function before_release(self, held)
   end
 end
 
--- Stays in the state "backoff" for `ms`. A stop, a reset or an operator's order ends it early.
+-- Stays in the state "backoff" for `ms`. The candidate's exit, a reset or an order ends it early.
 local function pause(self, reason, ms)
   self.backoff_reason = reason
   state.update(self)
   state.wait_until(self, function()
-    return state.is_stopped(self) or not self.backoff_reason
+    return state.must_exit(self) or not self.backoff_reason
   end, ms)
   self.backoff_reason = nil
 end
