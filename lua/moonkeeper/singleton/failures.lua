@@ -103,10 +103,21 @@ function failures.get_current(self)
   return find_latest(self, keys.recovery_index(self)) or {}
 end
 
+--- Returns true if any member has a failure.
+function failures.has_any(self)
+  return find_latest(self, 0) ~= nil
+end
+
+--- Returns true if the attempt in a failure record was futile. Only a futile one sets a time that the next
+--- attempt must outlast.
+function failures.was_futile(record)
+  return record.stable_ms ~= nil
+end
+
 --- Returns true if the latest attempt on this node was futile, and the work has not stayed up anywhere since.
 function failures.is_futile_here(self)
   local record, version = failures.get(self, me)
-  return record ~= nil and record.stable_ms ~= nil and version > keys.recovery_index(self)
+  return record ~= nil and failures.was_futile(record) and version > keys.recovery_index(self)
 end
 
 --- Describes the latest failure of any member after a log index. Returns nil if there is none.

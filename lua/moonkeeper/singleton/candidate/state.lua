@@ -32,7 +32,8 @@ local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
 
---- The fields of a singleton that the three files of singleton.candidate maintain.
+--- The fields of a singleton that singleton.candidate and its parts maintain. singleton.HealthFields
+--- describes the results of the health check, and singleton.Record what the script has declared.
 ---@class candidate.Fields
 ---@field current singleton.Held? This node's tenure, while it is the holder.
 ---@field last_holder singleton.LastHolder?
@@ -160,7 +161,10 @@ end
 -- Returns the reason to leave the singleton to a preferred node, or nil. `prefer` does not undo a move by an
 -- operator.
 function state.find_reason_to_yield(self)
-  local preferred = not self.moved_by and find_preferred(self)
+  if self.moved_by then
+    return nil
+  end
+  local preferred = find_preferred(self)
   if preferred then
     return ("the preferred node %s is ready"):format(preferred)
   end
@@ -179,7 +183,7 @@ function state.find_reason_to_release(self)
   end
   local is_guarded = self.current and self.current.is_guarded
   if self.is_resuming or is_guarded then
-    return nil -- See review_guarded().
+    return nil -- Such work yields only through a handover, which can fail; see review_guarded().
   end
   return state.find_reason_to_yield(self)
 end
@@ -234,7 +238,7 @@ function state.detection_ms(self)
   return (self.fall + 1) * self.interval_ms
 end
 
--- Returns true if the health check has confirmed the last failure while this node was a standby.
+-- Returns true if this node is unhealthy, and a check has failed shortly after the last failure of the work.
 local function has_check_detected_failure(self)
   if self.healthy or not self.failed_ms or not self.failed_check_ms then
     return false
@@ -251,10 +255,11 @@ local function is_one_check_enough(self)
   if reservation.is_own(self.name) then
     return true
   end
-  if self.was_healthy or not keys.is_synced or keys.get(self.name, "holder") then
-    return false
-  end
-  return not self.last_holder or not self.failed_check_ms
+  local is_new_candidate = not self.was_healthy
+  local is_vacant = keys.is_synced and not keys.get(self.name, "holder")
+  local has_never_been_held = self.last_holder == nil
+  local has_never_failed_check = self.failed_check_ms == nil
+  return is_new_candidate and is_vacant and (has_never_been_held or has_never_failed_check)
 end
 
 local function reset_backoff(self)
@@ -262,7 +267,8 @@ local function reset_backoff(self)
   self.backoff_reason = nil
 end
 
--- Applies the operator's latest order to stop, start or restart the singleton.
+-- Ends the backoff after a new order of an operator, and updates `is_idle`. review_tenure() stops or restarts
+-- the work.
 local function apply_order(self, order)
   if order.version > self.order_version then
     reset_backoff(self)
@@ -281,8 +287,9 @@ local function is_fallback(self)
   if not nodes.is_fallback() or self.is_idle or failures.is_futile_here(self) then
     return false
   end
-  -- A singleton that has never had a holder is new work, which a draining node does not take.
-  return self.last_holder ~= nil or failures.describe_latest(self, 0) ~= nil
+  -- A singleton that has never had a holder is new work, which a draining node does not take. A failure
+  -- record proves that there was a holder, even if this node has not seen it.
+  return self.last_holder ~= nil or failures.has_any(self)
 end
 
 -- Asks guarded work to stop for a preferred node; see candidate.tenure. After a failed stop, only an operator
@@ -322,6 +329,7 @@ end
 
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function state.update(self)
+  -- First bring the record up to date. is_fallback() depends on the order, the holder and the failures.
   local order = orders.get(self.name)
   apply_order(self, order)
   track_holder(self)
@@ -334,9 +342,11 @@ function state.update(self)
   if not self.healthy and self.has_passed and is_one_check_enough(self) then
     health.set(self, true)
   end
+  -- Then decide whether the tenure continues.
   if self.current then
     review_tenure(self, self.current, order)
   end
+  -- Publish the result last, because a tenure that has just been told to end begins an outage.
   state.count_for_spreading(self)
   outages.update(self)
   if outages.is_unsettled(self) then

@@ -353,7 +353,7 @@ local function record_failure(self, held)
   self.failed_ms = core.now_ms()
   self.metrics.failures_total:add(1)
   local has_stayed_up = self.stable_token == held.token
-  local is_futile = failures.add(self, held, reason).stable_ms ~= nil
+  local is_futile = failures.was_futile(failures.add(self, held, reason))
   if not is_futile then
     self.failures = 0
   end
