@@ -363,7 +363,7 @@ function Singleton:set_pid(pid)
   on_state()
 end
 
--- Must be called by the work; see singleton.candidate.tenure.
+-- Must be called by the work; see singleton.candidate.handovers.
 function Singleton:guard_handovers(stop)
   candidate.guard_handovers(self.current, stop)
 end

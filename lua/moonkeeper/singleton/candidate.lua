@@ -1,8 +1,9 @@
 -- This node's part in one singleton (`self`): it waits until it may claim the singleton, holds it for
 -- as long as it can, and starts over. This file has that loop and the claim. The other parts are:
 --
---   candidate.state    the list of states, and the reaction to changes
---   candidate.tenure   holding and releasing
+--   candidate.state       the list of states, and the reaction to changes
+--   candidate.tenure      running the work while this node is the holder
+--   candidate.handovers   moves and drains
 --
 -- A node that `prefer` lists announces that it is ready, and a less preferred holder then releases the
 -- singleton. Any other node waits for a vacancy, and claims it unless a rival is better suited.
@@ -14,6 +15,7 @@
 -- campaign is one attempt to obtain a lease and claim the holder key.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
+local handovers = require "moonkeeper.singleton.candidate.handovers"
 local health = require "moonkeeper.singleton.health"
 local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
@@ -42,7 +44,7 @@ local candidate = {
   fail = tenure.fail,
   set_pid = tenure.set_pid,
   set_starting = tenure.set_starting,
-  guard_handovers = tenure.guard_handovers,
+  guard_handovers = handovers.guard,
   keep = tenure.keep,
   has_fallback = tenure.has_fallback,
 }

@@ -193,6 +193,15 @@ function state.release(self, reason)
   holder.stop(self.current.lease, core.error("canceled", reason))
 end
 
+-- Gives up the reservation with which this node has kept the singleton. It must last until the work resumes,
+-- because a stop before that may find no quorum to write another one.
+function state.end_resumption(self)
+  if self.is_resuming then
+    self.is_resuming = false
+    reservation.remove(self.name)
+  end
+end
+
 -- ---- reacting to changes -------------------------------------------------------------------------
 
 --- The latest holder that this node knows of.
@@ -292,8 +301,8 @@ local function is_fallback(self)
   return self.last_holder ~= nil or failures.has_any(self)
 end
 
--- Asks guarded work to stop for a preferred node; see candidate.tenure. After a failed stop, only an operator
--- may interrupt the work again. A drain makes its own handover.
+-- Asks guarded work to stop for a preferred node; see candidate.handovers. After a failed stop, only an
+-- operator may interrupt the work again. A drain makes its own handover.
 local function review_guarded(self, held)
   if held.lease.stop_error or held.handover or held.stop_failure or nodes.is_draining() then
     return

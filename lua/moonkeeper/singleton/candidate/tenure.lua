@@ -16,9 +16,9 @@ local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
+local handovers = require "moonkeeper.singleton.candidate.handovers"
 local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
-local nodes = require "moonkeeper.api.cluster.nodes"
 local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
@@ -32,17 +32,10 @@ local task = require "moonkeeper.api.task"
 local BACKOFF_MIN_MS = 1000
 local BACKOFF_MAX_MS = 10000
 local RESIGN_MS = 1000 -- default pause after a resignation
-local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
-local MOVE_MS = 3000 -- time for the target of a move to confirm that it is ready
 
 local tenure = {}
 
 local me = core.info().id
-
---- A move, a drain or a return to a preferred node, for which another node is ready.
----@class singleton.Handover
----@field version integer Log index of the operator's order, or 0 for `prefer`.
----@field reason string
 
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
 ---@class singleton.Held
@@ -68,7 +61,7 @@ local me = core.info().id
 ---@field is_recorded boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
 ---@field is_kept boolean? True once this tenure has kept the singleton.
----@field is_guarded boolean? True during tenure.guard_handovers().
+---@field is_guarded boolean? True during handovers.guard().
 ---@field handover singleton.Handover? The handover for which guarded work is stopping.
 ---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
 local Held = {}
@@ -115,19 +108,10 @@ function tenure.set_pid(held, pid)
   held.pid = pid
 end
 
--- Gives up the reservation with which this node has kept the singleton. It must last until the work resumes,
--- because a stop before that may find no quorum to write another one.
-local function end_resumption(self)
-  if self.is_resuming then
-    self.is_resuming = false
-    reservation.remove(self.name)
-  end
-end
-
 -- Records whether the work is still starting or is up, as declared by its function.
 function tenure.set_starting(held, is_starting, detail)
   if not is_starting then
-    end_resumption(held.singleton)
+    state.end_resumption(held.singleton)
     held.working_since_ms = held.working_since_ms or core.now_ms()
   elseif held.working_since_ms then
     held.starting_since_ms = core.now_ms()
@@ -156,38 +140,6 @@ function tenure.has_fallback(self)
   return rivals.has_fallback(self)
 end
 
--- Runs in a task of the work until that task is canceled. Calls stop() for each handover, and releases the
--- singleton if the result is true. Otherwise, stop() returns nil and the reason, and must restart the work.
-function tenure.guard_handovers(held, stop)
-  local self = held.singleton
-  local _ <close> = setmetatable({}, {
-    __close = function()
-      held.is_guarded = false
-      held.handover = nil
-      self.changed:set()
-    end,
-  })
-  held.is_guarded = true
-  if self.is_resuming then
-    end_resumption(self)
-    state.update(self)
-  end
-  while true do
-    state.wait_until(self, function()
-      return held.handover
-    end)
-    local has_stopped, reason = stop()
-    if has_stopped then
-      state.release(self, held.handover.reason)
-    else
-      core.log("warn", "cannot hand over the singleton", { singleton = self.name, reason = reason })
-      held.stop_failure = { version = held.handover.version, reason = reason }
-    end
-    held.handover = nil
-    state.update(self)
-  end
-end
-
 -- Called by work that is stopping. If the stop is for a restart, a deployment or a shutdown, calls
 -- find_remains(), which describes what the work has failed to undo or returns nil. Returns that result if it
 -- has reserved the singleton for this node because of it.
@@ -204,116 +156,10 @@ function tenure.keep(held, find_remains)
   end
   local remains = find_remains()
   if not remains then
-    return end_resumption(self)
+    return state.end_resumption(self)
   end
   held.is_kept = reservation.keep(self.name, self.ttl_ms, self.moved_by, remains)
   return held.is_kept and remains or nil
-end
-
--- Releases the singleton, unless its work is guarded and fails to stop. `successor` is optional.
----@param handover singleton.Handover
-local function attempt_handover(self, held, handover, successor)
-  -- A restart that has begun during the search for a successor has named this node, and must keep it.
-  if held.lease.stop_error then
-    return
-  end
-  held.successor = successor or held.successor
-  if not held.is_guarded then
-    return state.release(self, handover.reason)
-  end
-  held.handover = handover
-  state.update(self)
-  state.wait_until(self, function()
-    return not held.handover
-  end)
-  if not held.lease.stop_error then
-    held.successor = nil
-  end
-end
-
-local function find_target(self, request)
-  if not request.node then
-    -- The maximal log index admits a node no matter when the work has failed there.
-    return rivals.find_successor(self, math.maxinteger)
-  end
-  return rivals.can_take(self, request.node) and request.node or nil
-end
-
--- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not have seen
--- the end of its drain yet. A request is tried only briefly, because the operator is waiting for the outcome
--- and must not be surprised by a move at some later time.
-local function move(self, held, request, version)
-  local until_ms = core.now_ms() + MOVE_MS
-  local node = find_target(self, request)
-  while not node and core.now_ms() < until_ms do
-    task.sleep(rivals.RECHECK_MS)
-    if self.move_request ~= request or held.lease.stop_error then
-      return
-    end
-    node = find_target(self, request)
-  end
-  if not node then
-    return core.log(
-      "warn",
-      "cannot move the singleton: no node is ready",
-      { singleton = self.name }
-    )
-  end
-  local handover = { version = version, reason = ("%s moved it to %s"):format(request.user, node) }
-  attempt_handover(self, held, handover, { node = node, moved_by = tostring(request.user) })
-end
-
--- Publishes the latest failure since the drain began, so that `moonkeeper drain` can give up.
-local function publish_drain_failure(self, held, drain_version)
-  local reason = drain_version and failures.describe_latest(self, drain_version)
-  if reason then
-    held.drain_failure = { version = drain_version, reason = reason }
-  else
-    held.drain_failure = nil
-  end
-  self.on_state()
-end
-
--- After a failed stop, only a later command to drain the node may interrupt the work again.
-local function is_drain_requested(held)
-  local failed_version = held.stop_failure and held.stop_failure.version or 0
-  return (nodes.drain_version() or 0) > failed_version
-end
-
--- Runs for the whole tenure. After an operator has requested a move or a drain, releases the
--- singleton as soon as another node is ready to take it.
-local function hand_over(self, held)
-  local handled -- the last move request that was tried
-  local failed_searches = 0
-  local function is_move_requested()
-    local request = self.move_request
-    return request ~= nil and request ~= handled and request.token == held.token
-  end
-  while true do
-    state.wait_until(self, function()
-      return not self.is_resuming and (is_move_requested() or is_drain_requested(held))
-    end)
-    if held.lease.stop_error then
-      return
-    end
-    -- The log index of the drain command. A node on which the work has failed since is no successor.
-    local drain_version = nodes.drain_version()
-    if is_move_requested() then
-      handled = self.move_request
-      move(self, held, handled, self.move_version)
-    elseif rivals.find_successor(self, drain_version or 0) and nodes.is_draining() then
-      attempt_handover(
-        self,
-        held,
-        { version = nodes.drain_version(), reason = "the node is draining" }
-      )
-    else
-      publish_drain_failure(self, held, drain_version)
-      failed_searches = failed_searches + 1
-      local pause_ms = backoff.delay_ms(rivals.RECHECK_MS, SEARCH_MAX_MS, failed_searches)
-      state.wait_until(self, is_move_requested, pause_ms)
-    end
-  end
 end
 
 -- ---- ending a tenure -----------------------------------------------------------------------------
@@ -342,7 +188,7 @@ local function record_failure(self, held)
   if not reason then
     return
   end
-  end_resumption(self)
+  state.end_resumption(self)
   -- `self.failures` determines the backoff. It restarts after a minute without a failure, and after a
   -- tenure that was not futile.
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
@@ -538,7 +384,7 @@ end
 --- Holds a singleton that has just been claimed. Returns when the node may compete for it again.
 function tenure.hold(self, lease, token, predecessor)
   local held = begin_tenure(self, lease, token, predecessor)
-  local mover = core.spawn(hand_over, self, held)
+  local mover = core.spawn(handovers.serve_requests, self, held)
   local stop_error = run_function(self, held, "singleton " .. self.name)
   mover:cancel "the singleton was released"
   end_tenure(self, held, stop_error)
