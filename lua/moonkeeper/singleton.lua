@@ -368,7 +368,7 @@ function Singleton:guard_handovers(stop)
   candidate.guard_handovers(self.current, stop)
 end
 
--- Must be called by the work; see singleton.candidate.tenure.
+-- Must be called by the work; see singleton.candidate.outcome.
 function Singleton:keep(find_remains)
   return candidate.keep(self.current, find_remains)
 end

@@ -4,6 +4,7 @@
 --   candidate.state       the list of states, and the reaction to changes
 --   candidate.tenure      running the work while this node is the holder
 --   candidate.handovers   moves and drains
+--   candidate.outcome     failures, reservations and pauses at the end of a tenure
 --
 -- A node that `prefer` lists announces that it is ready, and a less preferred holder then releases the
 -- singleton. Any other node waits for a vacancy, and claims it unless a rival is better suited.
@@ -24,6 +25,7 @@ local leases = require "moonkeeper.api.lease"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
+local outcome = require "moonkeeper.singleton.candidate.outcome"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
@@ -45,8 +47,8 @@ local candidate = {
   set_pid = tenure.set_pid,
   set_starting = tenure.set_starting,
   guard_handovers = handovers.guard,
-  keep = tenure.keep,
-  has_fallback = tenure.has_fallback,
+  keep = outcome.keep,
+  has_fallback = outcome.has_fallback,
 }
 
 local me = core.info().id
