@@ -6,6 +6,7 @@
 -- singleton, and receive its record as `self`.
 --
 --   singleton.candidate     states of one singleton on this node: claiming, holding and releasing
+--   singleton.phase         phases of this node's tenure
 --   singleton.keys          view of the replicated keys
 --   singleton.health        health check
 --   singleton.rivals        choice among the eligible nodes, by rank or by load

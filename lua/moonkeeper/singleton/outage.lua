@@ -32,6 +32,7 @@ local failures = require "moonkeeper.singleton.failures"
 local find_member = require "moonkeeper.util.find_member"
 local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local phase = require "moonkeeper.singleton.phase"
 local raft = require "moonkeeper.api.raft"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
@@ -92,7 +93,7 @@ function outages.get_progress(self)
   if not held then
     return nil
   end
-  if not held.working_since_ms or held.lease.stop_error or held.handover or held.failure then
+  if phase.get(held) ~= "running" or held.failure then
     return {}
   end
   local working_ms = core.now_ms() - held.working_since_ms
@@ -285,7 +286,7 @@ end
 -- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
 local function describe_transition(self, held)
   local text = describe_start(held)
-  if held.lease.stop_error or held.handover then
+  if phase.is_stopping(held) then
     text = "still stopping"
   elseif core.now_ms() - held.starting_since_ms >= self.start_ms then
     return describe_outage(self, "it is " .. text)

@@ -2,11 +2,19 @@
 -- holder releases the singleton only once another node is ready to take it.
 --
 -- A release cannot be undone. Work whose stop can fail therefore *guards* its handovers, including those for
--- `prefer`: it stops before the release, and the tenure continues if that fails.
+-- `prefer`: it stops before the release, and the tenure continues if that fails. A guarded handover
+-- has three steps:
+--
+--   1. The requester calls phase.begin_handover(). For a move or a drain, the requester is the task that runs
+--      serve_requests(). For `prefer`, it is state.update().
+--   2. The work's task in guard() stops the work. It then either releases the singleton, or records the
+--      reason in `held.stop_failure`. In both cases, it calls phase.end_handover().
+--   3. serve_requests() waits for that call. If the tenure continues, it forgets the successor.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local phase = require "moonkeeper.singleton.phase"
 local rivals = require "moonkeeper.singleton.rivals"
 local state = require "moonkeeper.singleton.candidate.state"
 local task = require "moonkeeper.api.task"
@@ -16,11 +24,6 @@ local MOVE_MS = 3000 -- time for the target of a move to confirm that it is read
 
 local handovers = {}
 
---- A move, a drain or a return to a preferred node, for which another node is ready.
----@class singleton.Handover
----@field version integer Log index of the operator's order, or 0 for `prefer`.
----@field reason string
-
 -- Runs in a task of the work until that task is canceled. Calls stop() for each handover, and releases the
 -- singleton if the result is true. Otherwise, stop() returns nil and the reason, and must restart the work.
 function handovers.guard(held, stop)
@@ -28,7 +31,7 @@ function handovers.guard(held, stop)
   local _ <close> = setmetatable({}, {
     __close = function()
       held.is_guarded = false
-      held.handover = nil
+      phase.end_handover(held)
       self.changed:set()
     end,
   })
@@ -48,32 +51,34 @@ function handovers.guard(held, stop)
       core.log("warn", "cannot hand over the singleton", { singleton = self.name, reason = reason })
       held.stop_failure = { version = held.handover.version, reason = reason }
     end
-    held.handover = nil
+    phase.end_handover(held)
     state.update(self)
   end
 end
 
--- Releases the singleton, unless its work is guarded and fails to stop. `successor` is optional.
+-- Releases the singleton, unless its work is guarded and fails to stop. Returns once that is decided. The
+-- optional `successor` gets a reservation.
 ---@param handover singleton.Handover
 local function attempt_handover(self, held, handover, successor)
   -- A restart that has begun during the search for a successor has named this node, and must keep it.
-  if held.lease.stop_error then
+  if phase.is_ending(held) then
     return
   end
   held.successor = successor or held.successor
   if not held.is_guarded then
     return state.release(self, handover.reason)
   end
-  held.handover = handover
+  phase.begin_handover(held, handover)
   state.update(self)
   state.wait_until(self, function()
     return not held.handover
   end)
-  if not held.lease.stop_error then
+  if not phase.is_ending(held) then
     held.successor = nil
   end
 end
 
+-- Returns the node that a move request names or, if it names none, the best one. That node must be ready.
 local function find_target(self, request)
   if not request.node then
     -- The maximal log index admits a node no matter when the work has failed there.
@@ -90,7 +95,7 @@ local function move(self, held, request, version)
   local node = find_target(self, request)
   while not node and core.now_ms() < until_ms do
     task.sleep(rivals.RECHECK_MS)
-    if self.move_request ~= request or held.lease.stop_error then
+    if self.move_request ~= request or phase.is_ending(held) then
       return
     end
     node = find_target(self, request)
@@ -136,7 +141,7 @@ function handovers.serve_requests(self, held)
     state.wait_until(self, function()
       return not self.is_resuming and (is_move_requested() or is_drain_requested(held))
     end)
-    if held.lease.stop_error then
+    if phase.is_ending(held) then
       return
     end
     -- The log index of the drain command. A node on which the work has failed since is no successor.
@@ -145,11 +150,9 @@ function handovers.serve_requests(self, held)
       handled = self.move_request
       move(self, held, handled, self.move_version)
     elseif rivals.find_successor(self, drain_version or 0) and nodes.is_draining() then
-      attempt_handover(
-        self,
-        held,
-        { version = nodes.drain_version(), reason = "the node is draining" }
-      )
+      -- The search yields, so the drain may have ended or been repeated in the meantime.
+      local handover = { version = nodes.drain_version(), reason = "the node is draining" }
+      attempt_handover(self, held, handover)
     else
       publish_drain_failure(self, held, drain_version)
       failed_searches = failed_searches + 1

@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local holder = require "moonkeeper.api.lease.holder"
 local outages = require "moonkeeper.singleton.outage"
+local phase = require "moonkeeper.singleton.phase"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
@@ -125,7 +126,7 @@ function outcome.before_release(self, held)
   local lease = held.lease
   starts.withdraw(self, held)
   record_failure(self, held)
-  if held.failure ~= nil or not lease.stop_error then
+  if held.failure ~= nil or not phase.is_ending(held) then
     return
   end
   held.is_recorded = true

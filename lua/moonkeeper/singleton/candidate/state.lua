@@ -27,6 +27,7 @@ local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
+local phase = require "moonkeeper.singleton.phase"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
@@ -102,11 +103,8 @@ end
 --- Returns one of the states that are listed above.
 function state.get(self)
   local held = self.current
-  if held and (held.lease.stop_error or held.handover) then
-    return "stopping"
-  end
   if held then
-    return held.working_since_ms and "running" or "starting"
+    return phase.is_stopping(held) and "stopping" or phase.get(held)
   end
   local obstacle = state.find_obstacle(self)
   if obstacle then
@@ -304,12 +302,12 @@ end
 -- Asks guarded work to stop for a preferred node; see candidate.handovers. After a failed stop, only an
 -- operator may interrupt the work again. A drain makes its own handover.
 local function review_guarded(self, held)
-  if held.lease.stop_error or held.handover or held.stop_failure or nodes.is_draining() then
+  if phase.is_stopping(held) or held.stop_failure or nodes.is_draining() then
     return
   end
   local reason = state.find_reason_to_yield(self)
   if reason then
-    held.handover = { version = 0, reason = reason }
+    phase.begin_handover(held, { version = 0, reason = reason })
   end
 end
 
@@ -327,7 +325,7 @@ local function review_tenure(self, held, order)
   local is_restart_ordered = order.version > held.token
   if reason then
     state.release(self, reason)
-  elseif is_restart_ordered and not held.lease.stop_error then
+  elseif is_restart_ordered and not phase.is_ending(held) then
     held.pause_ms = 0
     held.successor = { node = me, moved_by = self.moved_by }
     state.release(self, "an operator has restarted it")

@@ -18,6 +18,7 @@ local handovers = require "moonkeeper.singleton.candidate.handovers"
 local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
 local outcome = require "moonkeeper.singleton.candidate.outcome"
+local phase = require "moonkeeper.singleton.phase"
 local report = require "moonkeeper.singleton.report"
 local starts = require "moonkeeper.singleton.starts"
 local state = require "moonkeeper.singleton.candidate.state"
@@ -88,7 +89,7 @@ end
 
 -- Releases the singleton as an error would, for a cause that is not a defect of the script.
 function tenure.fail(held, reason, must_move)
-  if held.lease.stop_error then
+  if phase.is_ending(held) then
     return
   end
   held.failure = reason
