@@ -93,7 +93,7 @@ function outages.get_progress(self)
   if not held then
     return nil
   end
-  if phase.get(held) ~= "running" or held.failure then
+  if phase.get(held) ~= "running" or held.error then
     return {}
   end
   local working_ms = core.now_ms() - held.working_since_ms
@@ -126,8 +126,8 @@ end
 
 -- Returns why the work on this node has ended unexpectedly, or nil.
 local function find_fault(self, held)
-  if held.failure_reason then
-    return ("it has failed on %s: %s"):format(me, held.failure_reason)
+  if held.error and held.error.is_from_fail then
+    return ("it has failed on %s: %s"):format(me, held.error.text)
   end
   if not self.healthy then
     return ("%s has become unhealthy: %s"):format(me, self.check_failure)

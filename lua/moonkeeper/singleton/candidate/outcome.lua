@@ -42,7 +42,7 @@ end
 function outcome.keep(held, find_remains)
   local self = held.singleton
   local is_restart = held.successor and held.successor.node == me
-  local is_healthy = held.failure == nil and self.healthy and held:is_valid()
+  local is_healthy = not held.error and self.healthy and held:is_valid()
   local is_removed = holder.is_app_stopping()
     and not holder.is_app_restarting()
     and not core.is_node_stopping()
@@ -58,12 +58,15 @@ function outcome.keep(held, find_remains)
   return held.is_kept and remains or nil
 end
 
+---@param err singleton.WorkError
+local function describe_error(self, err)
+  return err.text or core.public_error("singleton " .. self.name, err.value)
+end
+
 -- Returns why the tenure counts as a failure, or nil.
 local function find_failure(self, held)
-  if held.failure ~= nil then
-    return held.failure_reason
-      or held.error_text
-      or core.public_error("singleton " .. self.name, held.failure)
+  if held.error then
+    return describe_error(self, held.error)
   end
   -- The check has failed as soon as the node became the holder. Such a check may always pass on a
   -- standby, so it alone would not keep the node from taking the singleton again.
@@ -101,7 +104,7 @@ local function record_failure(self, held)
     and has_stayed_up
     and self.healthy
     and not is_relapse
-    and not held.must_move
+    and not (held.error and held.error.must_move)
   if held.is_retried then
     return reservation.make(self.name, me, self.moved_by)
   end
@@ -126,7 +129,7 @@ function outcome.before_release(self, held)
   local lease = held.lease
   starts.withdraw(self, held)
   record_failure(self, held)
-  if held.failure ~= nil or not phase.is_ending(held) then
+  if held.error or not phase.is_ending(held) then
     return
   end
   held.is_recorded = true
@@ -156,7 +159,7 @@ local function pause(self, reason, ms)
 end
 
 local function back_off(self, held, reason)
-  local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
+  local what = (held.error.is_from_fail and "failed: " or "raised an error: ") .. reason
   local delay_ms = backoff.delay_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS, self.failures + 1)
   if held.is_retried then
     delay_ms = 0
@@ -165,7 +168,7 @@ local function back_off(self, held, reason)
   core.log(
     "error",
     "singleton failed",
-    { singleton = self.name, err = held.failure, retry_in_ms = delay_ms }
+    { singleton = self.name, err = held.error.value, retry_in_ms = delay_ms }
   )
   pause(self, "it " .. what, delay_ms)
 end
@@ -177,15 +180,11 @@ function outcome.after_release(self, held, stop_error)
   self.is_resuming = false
   outages.mark_active(self)
   record_failure(self, held) -- The error of a child task is known only now.
-  local reason
-  if held.failure ~= nil then
-    reason = find_failure(self, held)
-  end
-  reason = reason or stop_error.message
+  local reason = held.error and describe_error(self, held.error) or stop_error.message
   if not held.is_recorded then
-    report.release(self, held.token, reason, held.failure ~= nil)
+    report.release(self, held.token, reason, held.error ~= nil)
   end
-  if held.failure ~= nil then
+  if held.error then
     back_off(self, held, reason)
   else
     core.log("info", "singleton released", { singleton = self.name, reason = reason })

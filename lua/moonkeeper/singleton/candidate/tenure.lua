@@ -31,6 +31,13 @@ local tenure = {}
 
 local me = core.info().id
 
+--- The error that has ended the work: the function has raised it, or the script has called fail().
+---@class singleton.WorkError
+---@field value any The error, for the log.
+---@field text string? Its public text, if known. For fail(), this is the reason.
+---@field is_from_fail boolean? True if the script has called fail().
+---@field must_move boolean? True if `restart_in_place` does not apply.
+
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
 ---@class singleton.Held
 ---@field singleton singleton.Record
@@ -46,10 +53,7 @@ local me = core.info().id
 ---@field working_since_ms integer? When the work came up. Nil while it is starting.
 ---@field worked_ms integer? Time for which the work had been up when it began to stop.
 ---@field detail string? The function's description of its start.
----@field failure any The function's error, or the reason that was passed to fail().
----@field failure_reason string? The reason that was passed to fail().
----@field error_text string? Public text of the function's error.
----@field must_move boolean? True if `restart_in_place` does not apply to the failure.
+---@field error singleton.WorkError?
 ---@field has_failed boolean? True once singleton.failures has the failure.
 ---@field is_retried boolean? True if the failed work restarts on this node at once.
 ---@field is_recorded boolean? True once the event history has the release.
@@ -92,9 +96,7 @@ function tenure.fail(held, reason, must_move)
   if phase.is_ending(held) then
     return
   end
-  held.failure = reason
-  held.failure_reason = reason
-  held.must_move = must_move
+  held.error = { value = reason, text = reason, is_from_fail = true, must_move = must_move }
   holder.stop(held.lease, core.error("canceled", reason))
 end
 
@@ -132,7 +134,7 @@ local function warn_of_returned_error(self, err)
   })
 end
 
--- Runs the singleton's function until it fails, which sets held.failure, or until the lease is
+-- Runs the singleton's function until it fails, which sets held.error, or until the lease is
 -- stopped. Returns the error with which the lease was stopped, if any.
 local function run_function(self, held, where)
   -- lease:run() runs the function in a task that ends with the lease. It returns nil and an error if
@@ -156,15 +158,16 @@ local function run_function(self, held, where)
       end
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
-    held.failure = failure or "the function was canceled"
-    held.error_text = text
+    -- If fail() has come first, its reason remains the public text.
+    held.error = held.error or { text = text }
+    held.error.value = failure or "the function was canceled"
   end)
   if returned then
     return stop_error
   end
   core.check()
   core.report_error(where, run_error)
-  held.failure = held.failure or run_error
+  held.error = held.error or { value = run_error }
 end
 
 local function begin_tenure(self, lease, token, predecessor)
