@@ -1,4 +1,18 @@
--- Draws the consequences when a tenure of a singleton (`self`) ends.
+-- Records how a tenure (`held`) of a singleton (`self`) has ended, and decides which node comes next.
+--
+-- A tenure has *failed* if its work has ended with an error, or if the health check has failed right after
+-- its start. singleton.failures records both cases. Only an error causes a backoff, because a node that
+-- fails the check does not compete anyway.
+--
+--   ending                    reservation                                    pause of this node
+--   error                     this node if retried, or else the predecessor  backoff, unless retried
+--   check fails at the start  the predecessor                                none
+--   move, restart, resign()   the successor, if one was named                `pause_ms`, if set
+--   deployment                this node                                      none
+--   loss of the lease         none                                           none
+--
+-- For a restart, a deployment or a shutdown, the tenure must end even if the work fails to stop. Such work
+-- can *keep* the singleton for this node's next tenure; see keep().
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -19,7 +33,9 @@ local outcome = {}
 
 local me = core.info().id
 
--- Returns the node on which the work was up before this attempt, if the work can return there.
+-- ---- failures ------------------------------------------------------------------------------------
+
+-- Returns the node on which the work was up before this tenure, if the work can return there.
 local function find_predecessor(self, held)
   local node = held.predecessor
   if not node or self.stable_token == held.token or failures.get(self, node) then
@@ -35,6 +51,78 @@ function outcome.has_fallback(self)
   end
   return rivals.has_fallback(self)
 end
+
+---@param err singleton.WorkError
+local function describe_error(self, err)
+  return err.text or core.public_error("singleton " .. self.name, err.value)
+end
+
+-- Returns why the tenure counts as a failure, or nil.
+local function find_failure(self, held)
+  if held.error then
+    return describe_error(self, held.error)
+  end
+  -- The check has failed as soon as the node became the holder. Such a check may always pass on a
+  -- standby, so it alone would not keep the node from taking the singleton again.
+  if not self.healthy and (held.worked_ms or 0) <= state.detection_ms(self) then
+    return self.check_failure
+  end
+end
+
+local function has_failed_within(self, period_ms)
+  return self.failed_ms ~= nil and core.now_ms() - self.failed_ms < period_ms
+end
+
+-- Records a failure on this node and in the cluster, which yields. Returns the singleton.Failure.
+local function record_failure(self, held, reason)
+  self.failed_ms = core.now_ms()
+  self.metrics.failures_total:add(1)
+  return failures.add(self, held, reason)
+end
+
+local function permits_restart_in_place(self, held)
+  local must_move = held.error and held.error.must_move
+  return self.restart_in_place and self.healthy and not must_move
+end
+
+-- Reserves the singleton for a restart in place, or for the node on which the work was up before.
+local function reserve_after_failure(self, held)
+  if held.verdict == "retried" then
+    return reservation.make(self.name, me, self.moved_by)
+  end
+  local predecessor = find_predecessor(self, held)
+  if predecessor then
+    reservation.make(self.name, predecessor)
+  end
+end
+
+-- Sets the verdict and acts on it if the tenure has failed. Does nothing if there already is a verdict.
+local function judge(self, held)
+  if held.verdict then
+    return
+  end
+  local reason = find_failure(self, held)
+  if not reason then
+    return
+  end
+  state.end_resumption(self)
+  held.verdict = "failed"
+  -- These describe the time before this failure, so they must precede its record.
+  local has_failed_recently = has_failed_within(self, failures.RECENT_MS)
+  local is_relapse = has_failed_within(self, stability.RELAPSE_MS)
+  local has_stayed_up = self.stable_token == held.token
+  local record = record_failure(self, held, reason)
+  -- The backoff grows only while futile tenures follow each other closely.
+  if not has_failed_recently or not failures.was_futile(record) then
+    self.failures = 0
+  end
+  if has_stayed_up and not is_relapse and permits_restart_in_place(self, held) then
+    held.verdict = "retried"
+  end
+  reserve_after_failure(self, held)
+end
+
+-- ---- the release ---------------------------------------------------------------------------------
 
 -- Called by work that is stopping. If the stop is for a restart, a deployment or a shutdown, calls
 -- find_remains(), which describes what the work has failed to undo or returns nil. Returns that result if it
@@ -58,62 +146,6 @@ function outcome.keep(held, find_remains)
   return held.is_kept and remains or nil
 end
 
----@param err singleton.WorkError
-local function describe_error(self, err)
-  return err.text or core.public_error("singleton " .. self.name, err.value)
-end
-
--- Returns why the tenure counts as a failure, or nil.
-local function find_failure(self, held)
-  if held.error then
-    return describe_error(self, held.error)
-  end
-  -- The check has failed as soon as the node became the holder. Such a check may always pass on a
-  -- standby, so it alone would not keep the node from taking the singleton again.
-  if not self.healthy and (held.worked_ms or 0) <= state.detection_ms(self) then
-    return self.check_failure
-  end
-end
-
--- If the tenure has failed, records that once. Then reserves the singleton for a restart in place,
--- or for the node on which the work was up before.
-local function record_failure(self, held)
-  if held.has_failed then
-    return
-  end
-  local reason = find_failure(self, held)
-  if not reason then
-    return
-  end
-  state.end_resumption(self)
-  -- `self.failures` determines the backoff. It restarts after a minute without a failure, and after a
-  -- tenure that was not futile.
-  if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
-    self.failures = 0
-  end
-  local is_relapse = self.failed_ms and core.now_ms() - self.failed_ms < stability.RELAPSE_MS
-  held.has_failed = true
-  self.failed_ms = core.now_ms()
-  self.metrics.failures_total:add(1)
-  local has_stayed_up = self.stable_token == held.token
-  local is_futile = failures.was_futile(failures.add(self, held, reason))
-  if not is_futile then
-    self.failures = 0
-  end
-  held.is_retried = self.restart_in_place
-    and has_stayed_up
-    and self.healthy
-    and not is_relapse
-    and not (held.error and held.error.must_move)
-  if held.is_retried then
-    return reservation.make(self.name, me, self.moved_by)
-  end
-  local predecessor = find_predecessor(self, held)
-  if predecessor then
-    reservation.make(self.name, predecessor)
-  end
-end
-
 -- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
 -- whether the singleton has been removed, and must not take it in the meantime.
 local function may_return(self)
@@ -128,22 +160,25 @@ end
 function outcome.before_release(self, held)
   local lease = held.lease
   starts.withdraw(self, held)
-  record_failure(self, held)
+  judge(self, held)
+  -- If nothing has stopped the work, it has ended with an error that may not be known yet. after_release()
+  -- reports all errors.
   if held.error or not phase.is_ending(held) then
     return
   end
-  held.is_recorded = true
+  held.is_release_reported = true
   -- The lease can also expire during a planned stop.
   if lease:is_lost() or core.now_ms() >= lease:expiry_ms() then
     return report.loss(self, held.token, lease)
   end
   report.release(self, held.token, lease.stop_error.message)
   if held.is_kept or self.is_resuming then
-    return
+    return -- The reservation that keeps the singleton must not be replaced.
   end
+  local has_resigned = held.pause_ms ~= nil
   if held.successor then
     reservation.make(self.name, held.successor.node, held.successor.moved_by)
-  elseif may_return(self) and not held.pause_ms and self.healthy then
+  elseif may_return(self) and not has_resigned and self.healthy then
     reservation.make(self.name, me, self.moved_by)
   end
 end
@@ -158,10 +193,11 @@ local function pause(self, reason, ms)
   self.backoff_reason = nil
 end
 
+-- Logs the error of the work, and pauses for a time that doubles with each consecutive failure.
 local function back_off(self, held, reason)
   local what = (held.error.is_from_fail and "failed: " or "raised an error: ") .. reason
   local delay_ms = backoff.delay_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS, self.failures + 1)
-  if held.is_retried then
+  if held.verdict == "retried" then
     delay_ms = 0
   end
   self.failures = self.failures + 1
@@ -173,15 +209,17 @@ local function back_off(self, held, reason)
   pause(self, "it " .. what, delay_ms)
 end
 
+-- Runs after the lease is released, and returns when this node may compete again. `stop_error` is the error
+-- with which the lease was stopped. It is nil only if the work has ended with an error.
 function outcome.after_release(self, held, stop_error)
   self.current = nil
   self.moved_by = nil
   self.is_claiming = false
   self.is_resuming = false
   outages.mark_active(self)
-  record_failure(self, held) -- The error of a child task is known only now.
+  judge(self, held) -- An error that lease:run() has raised is known only now.
   local reason = held.error and describe_error(self, held.error) or stop_error.message
-  if not held.is_recorded then
+  if not held.is_release_reported then
     report.release(self, held.token, reason, held.error ~= nil)
   end
   if held.error then

@@ -54,9 +54,9 @@ local me = core.info().id
 ---@field worked_ms integer? Time for which the work had been up when it began to stop.
 ---@field detail string? The function's description of its start.
 ---@field error singleton.WorkError?
----@field has_failed boolean? True once singleton.failures has the failure.
----@field is_retried boolean? True if the failed work restarts on this node at once.
----@field is_recorded boolean? True once the event history has the release.
+---@field verdict "failed"|"retried"? Set once the tenure is found to have failed. "retried" means that the
+--- work also restarts on this node at once.
+---@field is_release_reported boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
 ---@field is_kept boolean? True once this tenure has kept the singleton.
 ---@field is_guarded boolean? True during handovers.guard().
