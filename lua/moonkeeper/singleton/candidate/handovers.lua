@@ -19,6 +19,13 @@ local rivals = require "moonkeeper.singleton.rivals"
 local state = require "moonkeeper.singleton.candidate.state"
 local task = require "moonkeeper.api.task"
 
+--- The fields of a tenure that concern its handovers.
+---@class handovers.Fields
+---@field is_guarded boolean? True during guard().
+---@field handover singleton.Handover? The handover for which guarded work is stopping.
+---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
+---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
+
 local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
 local MOVE_MS = 3000 -- time for the target of a move to confirm that it is ready
 

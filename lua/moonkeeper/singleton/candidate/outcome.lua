@@ -26,6 +26,15 @@ local stability = require "moonkeeper.work.stability"
 local starts = require "moonkeeper.singleton.starts"
 local state = require "moonkeeper.singleton.candidate.state"
 
+--- The fields of a tenure that concern its end. Whoever ends the tenure may set the first two.
+---@class outcome.Fields
+---@field successor { node: string, moved_by: string? }? Node to reserve the singleton for.
+---@field pause_ms integer? Time for which this node does not compete after a resignation or a restart.
+---@field verdict "failed"|"retried"? Set once the tenure is found to have failed. "retried" means that the
+--- work also restarts on this node at once.
+---@field is_kept boolean? True once this tenure has kept the singleton.
+---@field is_release_reported boolean? True once the event history has the release.
+
 local BACKOFF_MIN_MS = 1000
 local BACKOFF_MAX_MS = 10000
 

@@ -3,15 +3,11 @@
 --   1. The singleton's function runs under the lease. The tenure continues if the function returns.
 --   2. An error, a resignation, a handover or the loss of the lease stops the work.
 --   3. After the cleanup, the node records the outcome, and may reserve the singleton for a successor.
---   4. The lease is revoked. After a failure or a resignation, the node pauses before it competes again.
+--   4. The lease is revoked. After an error or a resignation, the node pauses before it competes again.
 --
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
 --
--- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers for a move, a drain
--- or `prefer`: it stops during step 1, and the tenure continues if that fails. For a restart, a deployment
--- or a shutdown, the tenure must end, so such work *keeps* the singleton for this node's next tenure instead.
---
--- holder.stop() begins step 2. work.stability defines when work has stayed up, and when a tenure is futile.
+-- singleton.phase names the phases of steps 1 and 2, and candidate.outcome carries out steps 3 and 4.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local handovers = require "moonkeeper.singleton.candidate.handovers"
@@ -38,30 +34,23 @@ local me = core.info().id
 ---@field is_from_fail boolean? True if the script has called fail().
 ---@field must_move boolean? True if `restart_in_place` does not apply.
 
+--- What is known about the work while it runs. candidate.tenure maintains these fields.
+---@class singleton.WorkFields
+---@field task mk.Task? Task that runs the singleton's function.
+---@field pid integer? Main process of the work.
+---@field starting_since_ms integer When the work last began to start.
+---@field detail string? The function's description of its start.
+---@field working_since_ms integer? When the work came up. Nil while it is starting.
+---@field worked_ms integer? Time for which the work had been up when it began to stop.
+---@field error singleton.WorkError?
+
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
----@class singleton.Held
+---@class singleton.Held: singleton.WorkFields, handovers.Fields, outcome.Fields
 ---@field singleton singleton.Record
 ---@field lease lease.Lease
 ---@field key string The holder key.
 ---@field token integer Fencing token, which is the log index of the claim.
----@field task mk.Task? Task that runs the singleton's function.
----@field pid integer? Main process of the work.
 ---@field predecessor string? Node that has handed the singleton over, for `prefer` or a move.
----@field successor { node: string, moved_by: string? }? Node to reserve the singleton for.
----@field pause_ms integer? Time for which this node does not compete after the release.
----@field starting_since_ms integer When the work last began to start.
----@field working_since_ms integer? When the work came up. Nil while it is starting.
----@field worked_ms integer? Time for which the work had been up when it began to stop.
----@field detail string? The function's description of its start.
----@field error singleton.WorkError?
----@field verdict "failed"|"retried"? Set once the tenure is found to have failed. "retried" means that the
---- work also restarts on this node at once.
----@field is_release_reported boolean? True once the event history has the release.
----@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
----@field is_kept boolean? True once this tenure has kept the singleton.
----@field is_guarded boolean? True during handovers.guard().
----@field handover singleton.Handover? The handover for which guarded work is stopping.
----@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
 local Held = {}
 Held.__index = Held
 Held.__name = "holder"
@@ -79,7 +68,8 @@ function Held:release()
   return true
 end
 
--- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
+-- Releases the singleton gracefully. This node does not compete for it during the next pause_ms. The
+-- optional `node` gets a reservation.
 function tenure.resign(held, pause_ms, node)
   held.pause_ms = pause_ms or RESIGN_MS
   if node == me then
@@ -123,7 +113,8 @@ local function get_warning_key(self)
   return "returned:" .. self.name
 end
 
--- `conflict` and `exists` are not failures, so the tenure continues although its function has ended.
+-- callback.call() does not raise the returned errors `conflict` and `exists`, so the tenure continues
+-- although its function has ended.
 local function warn_of_returned_error(self, err)
   local cause =
     "the function of the singleton %s has ended with the error %s, and is not called again"
@@ -134,42 +125,57 @@ local function warn_of_returned_error(self, err)
   })
 end
 
--- Runs the singleton's function until it fails, which sets held.error, or until the lease is
--- stopped. Returns the error with which the lease was stopped, if any.
-local function run_function(self, held, where)
-  -- lease:run() runs the function in a task that ends with the lease. It returns nil and an error if
-  -- the lease is stopped. `run_error` is meaningful only if it raises an error instead.
-  local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
-    local _ <close> = setmetatable({}, {
-      __close = function() -- The state has become "stopping".
-        core.health.clear(get_warning_key(self))
-        held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
-        state.update(self)
-      end,
-    })
-    local _, failure, text = supervise(where, function()
-      held.task = core.current()
-      core.hold_gauges()
-      starts.record(self, held)
-      held.working_since_ms = core.now_ms()
-      local result, err = callback.call(self.fn, held, self)
-      if not result and err then
-        warn_of_returned_error(self, err)
-      end
-      task.event():wait() -- Keeps the singleton function's processes and timers running.
-    end)
-    -- If fail() has come first, its reason remains the public text.
-    held.error = held.error or { text = text }
-    held.error.value = failure or "the function was canceled"
-  end)
-  if returned then
-    return stop_error
+-- Calls the singleton's function, and then waits to be canceled.
+local function call_function(self, held)
+  held.task = core.current()
+  core.hold_gauges()
+  starts.record(self, held)
+  held.working_since_ms = core.now_ms() -- The wait for that write does not count as working time.
+  local result, err = callback.call(self.fn, held, self)
+  if not result and err then
+    warn_of_returned_error(self, err)
   end
-  core.check()
-  core.report_error(where, run_error)
-  held.error = held.error or { value = run_error }
+  task.event():wait() -- Keeps the singleton function's processes and timers running.
 end
 
+-- Runs as the work of the lease, which a stop of the lease cancels. It returns only if the function or one
+-- of its tasks has failed, or if the script has canceled the function's task.
+local function supervise_function(self, held, where)
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      core.health.clear(get_warning_key(self))
+      held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
+      state.update(self)
+    end,
+  })
+  local _, err, text = supervise(where, function()
+    call_function(self, held)
+  end)
+  -- If fail() has come first, its reason remains the public text.
+  held.error = held.error or { text = text }
+  held.error.value = err or "the function was canceled"
+end
+
+-- Runs the work, and returns after the release of the lease. Either sets `held.error`, or returns the error
+-- with which the lease was stopped.
+local function run_work(self, held)
+  local where = "singleton " .. self.name
+  local stop_error
+  local has_returned, err = pcall(function()
+    local _
+    _, stop_error = held.lease:run(function()
+      supervise_function(self, held, where)
+    end)
+  end)
+  if not has_returned then
+    core.check() -- A cancellation of this task is not an error of the work.
+    core.report_error(where, err)
+    held.error = held.error or { value = err }
+  end
+  return stop_error
+end
+
+-- Makes this node the holder, and returns the record of the tenure.
 local function begin_tenure(self, lease, token, predecessor)
   local held = setmetatable({
     token = token,
@@ -177,7 +183,7 @@ local function begin_tenure(self, lease, token, predecessor)
     key = keys.path(self.name, "holder"),
     singleton = self,
     predecessor = predecessor,
-    working_since_ms = core.now_ms(),
+    working_since_ms = core.now_ms(), -- Work counts as up unless it declares otherwise.
     starting_since_ms = core.now_ms(),
   }, Held)
   lease:set_holder(held)
@@ -202,7 +208,7 @@ end
 function tenure.hold(self, lease, token, predecessor)
   local held = begin_tenure(self, lease, token, predecessor)
   local mover = core.spawn(handovers.serve_requests, self, held)
-  local stop_error = run_function(self, held, "singleton " .. self.name)
+  local stop_error = run_work(self, held)
   mover:cancel "the singleton was released"
   outcome.after_release(self, held, stop_error)
 end
