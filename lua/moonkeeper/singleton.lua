@@ -60,11 +60,12 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
 --- One singleton on this node. Besides its options and the fields below, which this file maintains,
 --- it has a group of fields for each module. The constructor gives those their first values.
----@class singleton.Record: singleton.ModuleFields
+---@class singleton.Record: singleton.ModuleFields, rivals.Fields
 ---@field name string
 ---@field title string Name in messages and in moonkeeper.singleton.succession.
 ---@field fn function The work.
 ---@field task mk.Task Task that runs the candidate.
+---@field metrics table See singleton.metrics.
 ---@field app_version integer? Version of the app that has created the singleton.
 ---@field position integer Position of this node in `prefer`, or the first one beyond that list.
 ---@field is_declared boolean True if the singleton is part of the app's version.
@@ -74,6 +75,10 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 ---@field move_request table? Control record of the last `moonkeeper singletons move`.
 ---@field move_version integer? Version of that record.
 ---@field former_stable_token integer? `stable_token` of the object that this one has replaced.
+---@field description string? Replaces `title` in the warnings about the health check.
+---@field remedy string? Remedy for a node that fails the health check.
+---@field release_account fun() Undoes accounts.use().
+---@field leave_registry fun() Removes the singleton from work.registry.
 ---@field changed mk.Event Wakes the tasks that wait for a condition of the singleton.
 ---@field unsettled mk.Event Set while singleton.outage has something to follow.
 ---@field on_state fun() Schedules an update of the node status.
@@ -286,6 +291,7 @@ end
 
 local function run_candidate(self)
   core.defer(function()
+    -- The child tasks use the metrics and the name, so they must end before those are given up.
     core.cancel_children("the singleton was stopped")
     core.join_children()
     core.call_atomic(unregister, self)
@@ -420,7 +426,7 @@ function Singleton:set_idle(is_idle)
 end
 
 -- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node have
--- finished.
+-- finished. With `will_restart`, a holder reserves the singleton for the object that will replace this one.
 function Singleton:stop(opts)
   names.check_options(opts, { will_restart = "boolean" }, 2)
   self.is_withdrawn = true
@@ -485,6 +491,7 @@ local function check_placement(opts, rank, level)
   end
 end
 
+-- Sets `nodes`, `labels`, `prefer` and `position`, and has the new preference checked.
 local function set_placement(self, opts)
   local me = core.info().id
   local prefer = opts.prefer or {}
@@ -546,6 +553,7 @@ local function check_args(name, fn, opts)
   end
 end
 
+-- Without `ttl_ms`, the terms of the lease come from api.lease.defaults.
 local function set_lease_terms(self, opts)
   local terms, grace_ms
   if opts.ttl_ms then
@@ -574,7 +582,7 @@ local function new_singleton(name, fn, opts)
     title = succession.SINGLETON .. name,
     is_declared = core.is_declaring(),
     is_exclusive = is_exclusive,
-    outlasts_election = is_exclusive,
+    outlasts_election = is_exclusive, -- a requirement for the lease; see api.lease.budget
     start_ms = opts.start_ms or START_MS,
     prepare = opts.prepare,
     check = opts.check,
@@ -619,13 +627,14 @@ local function register_work(self)
   }
 end
 
+-- Implements mk.singleton(): creates the singleton, and starts this node's candidate for it.
 return function(name, fn, opts)
   opts = opts or {}
   check_args(name, fn, opts)
   local self = new_singleton(name, fn, opts)
   set_placement(self, opts)
   set_lease_terms(self, opts)
-  -- Reject lease settings that leave too little time for a renewal.
+  -- Reject lease settings that leave too little time for a renewal, even without cleanup commands.
   local CLEANUP_MS <const> = 0
   local err = budget.find_error(self, CLEANUP_MS)
   if err then

@@ -66,6 +66,7 @@ local function wait_as_preferred(self, lease)
   if not kv.set(ready_key, me, { lease = lease, reserve = true }) then
     return false
   end
+  -- Nothing else would end the wait below if the lease is lost.
   core.spawn(function()
     lease:wait_end()
     self.changed:set()
@@ -139,6 +140,7 @@ local function claim_and_hold(self, lease, predecessor)
   if self.moved_by then
     predecessor = reserved.from
   end
+  -- The view of the orders may be older than the claim.
   if not orders.permits_start(self.name) then
     return
   end
@@ -159,6 +161,7 @@ local function campaign(self)
   if not state.is_eligible(self) then
     return
   end
+  -- A node that does not preempt competes for a vacancy, and needs a lease only if no rival is better.
   if not preempts(self) then
     if not core.status().leader_id then
       return -- The choice must be made when a claim can succeed.
@@ -187,6 +190,8 @@ local function campaign(self)
     has_default_ttl = self.has_default_ttl,
     stall_tolerance_ms = self.stall_tolerance_ms,
   })
+  -- A preempting node needs the lease first, for its announcement. The calls above have yielded, so
+  -- preempts() is evaluated again.
   local predecessor
   if preempts(self) then
     predecessor = keys.get(self.name, "holder") or nil
@@ -206,7 +211,7 @@ local function must_decline(self)
     return false
   end
   if reserved.is_kept then
-    return false
+    return false -- Part of the work remains here, so no other node may start it.
   end
   -- During a rollout, a node that its old version excludes may be permitted by the new one.
   if not nodes.allows(self) then
@@ -290,7 +295,7 @@ function candidate.run(self)
     if state.must_exit(self) then
       return
     end
-    local retry_ms = core.now_ms() + RETRY_MS
+    local next_campaign_ms = core.now_ms() + RETRY_MS
     if must_decline(self) then
       decline(self)
     else
@@ -300,7 +305,7 @@ function candidate.run(self)
     self.is_resuming = false
     self.moved_by = nil
     state.update(self)
-    state.wait_until(self, state.must_exit, math.max(0, retry_ms - core.now_ms()))
+    state.wait_until(self, state.must_exit, math.max(0, next_campaign_ms - core.now_ms()))
   end
 end
 

@@ -87,12 +87,13 @@ end
 -- Returns the latest failure of any member after a log index and its node, or nil.
 local function find_latest(self, index)
   local latest, node
+  local latest_version = index
   for _, member in ipairs(core.members()) do
     local record, version = failures.get(self, member.id)
-    if record and version > index then
+    if record and version > latest_version then
       latest = record
       node = member.id
-      index = version
+      latest_version = version
     end
   end
   return latest, node
@@ -139,7 +140,8 @@ function failures.stable_ms(self)
   return math.max(stability.MIN_MS, own_ms, latest_ms)
 end
 
---- Returns how long the attempt that was last found stable had in fact been hanging.
+--- Returns how long the attempt that was last found stable had in fact been hanging. That is the
+--- case if it has since failed and turned out to be futile. Returns 0 otherwise.
 function failures.hidden_ms(self)
   local record = failures.get_current(self)
   if record.stable_ms and record.token == self.stable_token then
@@ -159,7 +161,7 @@ function failures.save(self)
   end
 end
 
---- Records a failure of this node's attempt, and returns the record.
+--- Records a failure of this node's attempt, and returns the record. Waits for one attempt to write it.
 function failures.add(self, held, reason)
   local record = {
     reason = summarize(reason),
@@ -200,6 +202,7 @@ function failures.update(self)
     return
   end
   local saved = stored.table((keys.get(self.name, "failed=" .. me)))
+  -- After a deletion, both tokens are nil.
   local expected_token = change.record and change.record.token
   if saved.token == expected_token then
     self.unsaved_change = nil

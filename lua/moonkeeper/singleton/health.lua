@@ -58,6 +58,7 @@ function health.call(where, fn, limit_ms)
     err, text, trace = ...
     error(err, 0)
   end
+  -- The scope ends the tasks that fn starts, and pcall turns an error in any of them into a result.
   local call = core.spawn(pcall, task.scope, function()
     return raise_if_failed(callback.try(fn))
   end)
@@ -115,7 +116,8 @@ local function call_prepare(fn)
   local call = core.spawn_as("prepare", function()
     results = table.pack(callback.try(callback.call, fn))
     has_results:set()
-    if results[1] then
+    local has_returned = results[1]
+    if has_returned then
       core.disown_hooks() -- A shutdown stops the singleton before the hooks for its events have run.
       core.sleep(math.huge)
     end
@@ -178,7 +180,8 @@ function health.monitor(self, on_change)
     if flips then
       health.set(self, has_passed)
     end
-    if flips or streak == 1 or failure then
+    local has_result_changed = streak == 1
+    if flips or has_result_changed or failure then
       on_change(self)
     end
     core.sleep_until(began_ms + self.interval_ms)

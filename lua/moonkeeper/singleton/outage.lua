@@ -68,7 +68,7 @@ local NO_HOLDER_MS = 3000
 local NO_HOLDER_REMEDY =
   "Make sure that the cluster has a quorum and that one node passes the health check"
 local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels"
-local CONFIRM_MS = 1000
+local CONFIRM_MS = 1000 -- time limit for the read that confirms a vacancy
 
 local outages = { DOWN_MS = DOWN_MS }
 
@@ -100,7 +100,8 @@ function outages.get_progress(self)
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
 end
 
--- Returns the holder and its token as far as this node knows, or nil.
+-- Returns the holder and its token as far as this node knows, or nil. Without a tenure, a key that names this
+-- node is a leftover, and counts as a vacancy.
 local function find_holder(self)
   if self.current then
     return me, self.current.token
@@ -143,6 +144,7 @@ function outages.has_stayed_up(self)
   return self.current ~= nil and self.outage == nil and not self.is_idle
 end
 
+-- Returns true if the holder is the one that was last found stable, and nothing suggests that it has stopped.
 local function is_still_stable(self, node, token)
   if not node or token ~= self.stable_token then
     return false
@@ -253,6 +255,7 @@ local function find_missing_holder(self, find_obstacle)
     return nil
   end
   if not record then
+    -- The read has failed, which proves nothing unless this node is known to have no leader.
     if get_node_health().has_leader ~= false then
       return nil
     end
@@ -299,7 +302,7 @@ local function describe_transition(self, held)
 end
 
 -- Returns the problem of a singleton that a node has kept, or nil. Unlike other planned stops, this one has
--- failed, and no other node may take over.
+-- failed, and no other node may take over. Also sets the cause of the outage.
 local function describe_kept(self, outage)
   local kept = reservation.get(self.name)
   if not kept or not kept.is_kept then
@@ -370,6 +373,7 @@ local function describe_nonmember(self, outage, node)
   if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
+  -- A lagging node may merely have missed a new member. Once reported, the problem does not come and go.
   if not outage.has_nonmember and is_lagging() then
     return nil
   end
@@ -439,7 +443,8 @@ local function review(self, outage, find_obstacle)
     end_outage(self, node, token)
   elseif self.is_idle then
     self.outage = nil
-  elseif self.wait_reason then -- A wait for another version of the app has its own report.
+  elseif self.wait_reason then
+    -- A wait for another version of the app has its own report, so the outage does not age during it.
     outage.since_ms = core.now_ms()
     outage.held_ms = core.now_ms()
   else
@@ -479,6 +484,7 @@ local function review_health(self)
     return nil
   end
   if not self.unfit_due_ms then
+    -- A node needs `rise` checks to become healthy, and gets one more interval as a margin.
     self.unfit_due_ms = core.now_ms() + (self.rise + 1) * self.interval_ms
   end
   if core.now_ms() < self.unfit_due_ms then
@@ -537,7 +543,8 @@ function outages.monitor(self, find_obstacle, on_change)
       self.unsettled:clear()
     end
     local has_delay_ended = outage and outage.is_delayed and not starts.find_delay(self)
-    if self.outage ~= outage or has_delay_ended or not self.unsettled.is_set then
+    local has_settled = not self.unsettled.is_set
+    if self.outage ~= outage or has_delay_ended or has_settled then
       on_change(self)
     end
     task.sleep(POLL_MS)

@@ -44,6 +44,7 @@ function reservation.is_kept(name)
   return reservation.is_own(name) and reservation.get(name).is_kept == true
 end
 
+-- Returns true while the restart, deployment or shutdown that the reservation has to bridge is in progress.
 local function needs_renewal(value)
   if value.is_kept and core.is_node_stopping() then
     return true
@@ -52,7 +53,8 @@ local function needs_renewal(value)
 end
 
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
--- Until a kept singleton has resumed, another restart can begin.
+-- A kept reservation is also renewed while this node is the holder and has yet to resume the work. The task
+-- lasts for as long as that reservation, because another restart can begin in that time.
 local function renew(name, value, lease_id)
   core.sleep(RENEW_MS)
   while needs_renewal(value) or reservation.is_kept(name) do
@@ -63,7 +65,8 @@ local function renew(name, value, lease_id)
   end
 end
 
--- Writes a reservation under a new lease with the given terms. Returns true on success.
+-- Writes a reservation under a new lease with the given terms. Returns true on success. If the
+-- reservation is for this node, also starts its renewal.
 local function write(name, value, terms)
   local lease = raft.propose("kv", "lease_grant", terms, { timeout_ms = WRITE_MS, fence = false })
   if not lease then

@@ -36,6 +36,22 @@ local task = require "moonkeeper.api.task"
 ---@field is_preparing boolean? True during the first call of the option `prepare`.
 ---@field check_failure string? Why the node is unhealthy.
 
+--- The fields of a singleton that this module maintains.
+---@class rivals.Fields
+---@field ranking rivals.Ranking?
+---@field counted_as "vacant"|"claiming"? See count().
+
+--- This node's rank for one vacancy.
+---@class rivals.Ranking
+---@field task mk.Task Task whose result is the rank.
+---@field after singleton.LastHolder? The holder before the vacancy, which identifies it.
+---@field until_ms integer Time from which the rank is computed again.
+
+--- A node's wait for better nodes to fill a vacancy.
+---@class rivals.Deferral
+---@field since_ms integer Start of the wait. A rollout and the computation of the ranks postpone it.
+---@field has_ranks boolean? True once the ranks have been computed.
+
 local ASK_MS = 250 -- time limit for an answer, in addition to the time for computing a rank
 local STARTUP_MS = 2000 -- how long a new singleton waits for nodes that are still starting it
 local DEFER_MAX_MS = 5000 -- how long a vacancy is left to a node that reports that it is ready
@@ -131,6 +147,8 @@ local function is_publishing_account(self)
   return self.user and not nodes.has_account(me, self.user) and not account.find_problem(self.user)
 end
 
+-- Returns true if this node is expected to leave the given state soon. For an unhealthy node, that means
+-- that it is new or that its checks have begun to pass.
 local function is_getting_ready(self, state)
   if state == "unhealthy" then
     return self.has_passed or not self.was_healthy
@@ -202,6 +220,7 @@ local function inquire(self, node, wants_rank)
   return { state = err.code == "not_found" and "absent" or "unreachable" }
 end
 
+-- Returns a node's rivals.Answer, with its rank if the singleton has ranks.
 local function ask(self, node)
   return inquire(self, node, self.rank ~= nil)
 end
@@ -373,12 +392,13 @@ local function is_rolling_out()
 end
 
 -- Returns true if a better node that gave this answer is likely to claim the singleton soon. Without the wait
--- for nodes that are starting, the first node of a rollout would take all singletons.
+-- for nodes that are starting, the first node of a rollout would take all singletons. A rollout therefore
+-- restarts the wait in `deferral`.
 local function is_worth_waiting(self, answer, deferral)
   local now_ms = core.now_ms()
   if answer.state == "absent" or answer.state == "starting" or answer.state == "unreachable" then
     if self.last_holder then
-      return false
+      return false -- Only the first start waits for such nodes, because a failover must be quick.
     end
     if answer.state ~= "unreachable" and is_rolling_out() then
       deferral.since_ms = now_ms
@@ -423,6 +443,7 @@ local function defers_by_rank(self, deferral)
     deferral.since_ms = core.now_ms()
   end
   for _, answer in ipairs(answers) do
+    -- Only a standby reports its rank, so a node in any other state may still turn out to be better.
     local may_rank_higher = answer.rank == nil or is_higher(answer.rank, rank)
     local may_be_better = may_rank_higher and answer.state ~= "failing"
     if may_be_better and is_worth_waiting(self, answer, deferral) then
@@ -454,7 +475,7 @@ local function defers_by_load(self, deferral)
 end
 
 --- Returns true if this node should leave the vacant singleton to another node for now.
----@param deferral { since_ms: integer } Start of the wait; this function can postpone it.
+---@param deferral rivals.Deferral
 function rivals.should_defer(self, deferral)
   if get_rotation_index(self, me) > 0 then
     return defers_by_rotation(self, deferral)

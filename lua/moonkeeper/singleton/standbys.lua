@@ -11,6 +11,7 @@ local SETTLE_MS = 10000
 
 local standbys = {}
 
+-- Asks the other nodes, if necessary. `self.lacks_standby` is the previous result.
 local function lacks_standby(self)
   -- `reported_reason` is set while singleton.outage warns about this node's health check. A draining
   -- node is expected to fail that check.

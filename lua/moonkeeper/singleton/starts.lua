@@ -92,6 +92,7 @@ function starts.withdraw(self, held)
   if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then
     return
   end
+  -- The work has stayed up and has not harmed its node, so the earlier losses no longer count either.
   if self.stable_token == held.token then
     self.lasting_token = held.token
   end
@@ -124,6 +125,7 @@ function starts.sweep(self)
     end)
     local suffix = suffix_of(token)
     kv.delete(keys.path(self.name, suffix), { timeout_ms = WRITE_MS })
+    -- Until the view has the deletion, find_obsolete() would return the same key again.
     self.changed:wait_until(function()
       return not keys.get(self.name, suffix)
     end, WRITE_MS)

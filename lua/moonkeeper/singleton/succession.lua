@@ -29,8 +29,8 @@ local POLL_MIN_MS = 8
 local POLL_MAX_MS = 256
 local ASK_MS = 250
 local WARNING_MS = 2000 -- duration after which a wait is a warning
-local BARRIER_MS = 1000
 local ERROR_MS = 90000 -- duration after which it is an error
+local BARRIER_MS = 1000
 
 ---@class succession.Declaration
 ---@field version integer ID of the app's version.
@@ -151,13 +151,14 @@ local function request_refresh(node)
   core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
 end
 
--- Returns the title of work in the declaration that may be running on the node and is not in `kept`, or nil.
-local function find_leftover(node, declaration, kept)
+-- Returns the title of work in the declaration that may be running on the node and is not in the set
+-- `own_work`, or nil. May ask that node to refresh its declarations.
+local function find_leftover(node, declaration, own_work)
   if declaration.has_ended then
     return nil
   end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
-    if not kept[title] and succession.may_hold(node, title) then
+    if not own_work[title] and succession.may_hold(node, title) then
       -- No key shows whether leader-only work is running, so the leader has to declare that it has ended.
       if not is_singleton(title) then
         request_refresh(node)
@@ -232,6 +233,7 @@ local function read_view(app)
   return view
 end
 
+-- Returns an obstacle if a leftover shares no version with the given work.
 ---@return succession.Obstacle?
 local function find_conflict(view, title)
   for _, leftover in ipairs(view.leftovers) do
@@ -308,6 +310,7 @@ local function clear_wait(title)
   end
 end
 
+-- Reports a wait that has become long, unless the wait of other work is already being reported.
 local function report_wait(title, obstacle, waited_ms)
   if reported_title and reported_title ~= title then
     return

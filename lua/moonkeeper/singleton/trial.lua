@@ -40,8 +40,8 @@ function trial.is_down(self, is_first)
 end
 
 -- Adds the version's new failed attempts to `observed`. Returns the count so far and the last failure. A
--- node keeps only its latest failure, so they are collected over time. Until all nodes have the version, the
--- work may have nowhere else to go, so each node counts only once.
+-- node keeps only its latest failure, so they are collected over time. Until all nodes have the version
+-- (`began_ms`), the work may have nowhere else to go, so each node counts only once.
 local function collect_failures(self, observed, deployment)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
@@ -105,6 +105,7 @@ function trial.judge(self, deployment)
     return nil
   end
   local wait_reason = ("singleton %s has not stayed up yet"):format(self.name)
+  -- The polling begins once all nodes have switched, but its result counts only after the trial period.
   local refusal = deployment.began_ms
     and poll_for_refusal(self, self.trial_observations, deployment)
   if not deployment.ended_ms then
