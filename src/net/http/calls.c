@@ -21,7 +21,7 @@ enum {
 struct command {
     uint64_t call;
     bool cancels;
-    struct http_spec spec; /* owns its paths, and points into the fields below */
+    struct http_spec spec; /* owns its method and paths, and points into the fields below */
     struct url url;
     struct http_field *fields;
     struct slice body;
@@ -66,17 +66,19 @@ static void command_free(struct command *command)
         free((void *)(uintptr_t)command->spec.paths[i]);
         slice_close(&command->pems[i]);
     }
+    free((void *)(uintptr_t)command->spec.method);
     free(command->fields);
     slice_close(&command->body);
     free(command);
 }
 
-/* Returns a request with copies of the URL, the headers, the paths, the PEM data and the body. */
+/* Returns a request with copies of everything that spec points to. */
 static struct command *command_new(uint64_t call, const struct http_spec *spec)
 {
     struct command *command = NEW(struct command);
     command->call = call;
     command->spec = *spec;
+    command->spec.method = alloc_string(spec->method);
     command->url = *spec->url;
     command->spec.url = &command->url;
     /* The extra element avoids an allocation of size zero, which may return NULL. */

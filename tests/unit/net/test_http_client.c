@@ -4,6 +4,7 @@
 #include <dlfcn.h>
 #include <netdb.h>
 #include <pthread.h>
+#include <sched.h>
 
 #include "net/http/calls.h"
 #include "net/http/client.h"
@@ -505,6 +506,51 @@ static void port_completes_uncanceled_calls_and_stops(void **state)
     assert_int_equal(replies, 2);
 }
 
+static _Atomic bool is_spec_overwritten;
+
+/* Keeps the HTTP thread from reading the next request. */
+static void on_reply_wait(void *ctx, uint64_t call, enum err err, const char *message,
+                          struct slice result)
+{
+    (void)ctx, (void)call, (void)err, (void)message;
+    slice_close(&result);
+    replies++;
+    while (!is_spec_overwritten) {
+        sched_yield();
+    }
+}
+
+static void port_copies_the_request(void **state)
+{
+    (void)state;
+    struct http_calls *calls = http_calls_new(&(struct http_calls_options){
+        .agent = "us/1", .proxies = {.no_proxy = "*"}, .reply = on_reply_wait});
+    const struct http_port *port = http_calls_port(calls);
+    struct url url;
+    assert_int_equal(url_parse(server_url("/now"), &url, NULL), ERR_OK);
+    char text[] = "PUT";
+    const struct http_spec spec = {.method = text,
+                                   .url = &url,
+                                   .fields = &(struct http_field){"Color", text},
+                                   .fields_count = 1,
+                                   .body = bytes_of_string(text),
+                                   .timeout_us = TIMEOUT_US,
+                                   .reply_bytes_max = 1000};
+    replies = 0;
+    port->request(port->ctx, 1, &spec);
+    run_until(loop, replies == 1);
+    char first[200];
+    snprintf(first, sizeof first, "%s", buffer_text(&seen));
+    buffer_clear(&seen);
+    port->request(port->ctx, 2, &spec);
+    strcpy(text, "GET");
+    url = (struct url){0};
+    is_spec_overwritten = true;
+    run_until(loop, replies == 2);
+    http_calls_free(calls);
+    assert_string_equal(buffer_text(&seen), first);
+}
+
 static _Atomic unsigned rejected;
 
 static void on_rejected(void *ctx, uint64_t call, enum err err, const char *message,
@@ -582,6 +628,7 @@ int main(void)
         TEST(body_limit_applies_without_content_length),
         TEST(invalid_proxy_is_reported_without_its_password),
         TEST(no_proxy_matches_domains_networks_and_ports),
+        TEST(port_copies_the_request),
         TEST(request_memory_is_bounded),
         TEST(request_after_a_stop_gets_no_reply),
         TEST(port_completes_uncanceled_calls_and_stops),
