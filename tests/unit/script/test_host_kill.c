@@ -93,6 +93,20 @@ static void uninterruptible_calls_are_bounded(void **state)
         "0 2 0 2");
 }
 
+/* A second evaluation could return more than the length that was checked. */
+static void bounded_calls_evaluate_the_length_once(void **state)
+{
+    (void)state;
+    expect_killed(
+        "local items, calls = { 'b', 'x', 'c' }, 0\n"
+        "local list = setmetatable({}, { __index = items, __newindex = items,\n"
+        "  __len = function() calls = calls + 1 return #items end })\n"
+        "table.insert(list, 1, 'a')\n"
+        "local removed = table.remove(list, 3)\n"
+        "error(table.concat(list) .. ' without ' .. removed .. ' in ' .. calls .. ' calls', 0)",
+        "abc without x in 3 calls");
+}
+
 static void pcall_cannot_catch_kill(void **state)
 {
     (void)state;
@@ -424,6 +438,7 @@ int main(void)
         cmocka_unit_test(kill_reports_current_line),
         cmocka_unit_test(every_failure_names_its_line),
         cmocka_unit_test(uninterruptible_calls_are_bounded),
+        cmocka_unit_test(bounded_calls_evaluate_the_length_once),
         cmocka_unit_test(pcall_cannot_catch_kill),
         cmocka_unit_test(xpcall_cannot_catch_kill),
         cmocka_unit_test(kill_interrupts_sort_comparator),
