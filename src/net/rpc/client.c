@@ -28,6 +28,7 @@ struct rpc_client {
     struct buffer in;
     size_t in_used; /* input bytes already returned as messages */
     struct rpc_scan scan;
+    bool is_rpc;     /* the server has sent at least the start of a message */
     bool wrong_port; /* not a client port, so no request was executed */
 };
 
@@ -296,12 +297,19 @@ static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct
         }
         size_t size = 0;
         enum err e = rpc_scan(&c->scan, rest, MESSAGE_BYTES_MAX, READER_DEPTH_MAX, &size);
+        if (e == ERR_OK || c->scan.position > 0) {
+            c->is_rpc = true;
+        }
         if (e == ERR_OK) {
             e = rpc_decode(bytes_of(rest.data, size), out);
             c->in_used += size;
         }
         if (e == ERR_OK) {
             return is_wrong_port_notice(out) ? report_wrong_port(c, out, errmsg) : ERR_OK;
+        }
+        if (e != ERR_TRUNCATED && c->is_rpc) {
+            return err_format(errmsg, ERR_UNREACHABLE, "cannot read the response from %s: %s",
+                              c->address, err_message(e));
         }
         if (e != ERR_TRUNCATED) {
             return report_wrong_protocol(c, rest, errmsg);

@@ -42,8 +42,8 @@ struct rpc_outcome {
 
 /* Sends a request and waits for the response. params is an encoded array, or empty for []. Errors:
  * the server's error (INVALID if unknown; see out->error); UNREACHABLE if nothing was sent or the
- * port is wrong; OUTCOME_UNKNOWN if the connection failed after sending; TIMEOUT, which also leaves
- * the outcome unknown. */
+ * port is wrong; OUTCOME_UNKNOWN if the connection failed after sending or the response is
+ * unreadable; TIMEOUT, which also leaves the outcome unknown. */
 enum err rpc_client_call(struct rpc_client *c, const char *method, struct bytes params,
                          uint64_t timeout_us, struct rpc_outcome *out, struct errmsg *errmsg);
 

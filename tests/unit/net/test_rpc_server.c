@@ -30,6 +30,10 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
         rpc_reply(call, params);
     } else if (bytes_equal(method, bytes_of_string("fail"))) {
         rpc_fail(call, ERR_NOT_LEADER, NULL, "127.0.0.1:7127", (struct bytes){0});
+    } else if (bytes_equal(method, bytes_of_string("deep"))) {
+        uint8_t arrays[READER_DEPTH_MAX + 1] = {0};
+        memset(arrays, 0x91, READER_DEPTH_MAX); /* Each array has one element. */
+        rpc_reply(call, bytes_of(arrays, sizeof arrays));
     } else if (bytes_equal(method, bytes_of_string("big"))) {
         static uint8_t zeroes[100000];
         struct buffer b = {0};
@@ -945,6 +949,17 @@ static void client_gets_results_and_errors(void **state)
     stop_threaded(thread, c);
 }
 
+static void client_reports_unknown_outcome_of_unreadable_response(void **state)
+{
+    (void)state;
+    pthread_t thread;
+    struct rpc_client *c = start_threaded(&thread);
+    struct rpc_outcome out;
+    const enum err e = rpc_client_call(c, "deep", (struct bytes){0}, TIMEOUT_US, &out, NULL);
+    stop_threaded(thread, c);
+    assert_int_equal(e, ERR_OUTCOME_UNKNOWN);
+}
+
 static void client_call_times_out(void **state)
 {
     (void)state;
@@ -1037,6 +1052,7 @@ int main(void)
         TEST(server_replies_after_it_stops_accepting),
         TEST(queued_replies_are_flushed_on_close),
         TEST(client_gets_results_and_errors),
+        TEST(client_reports_unknown_outcome_of_unreadable_response),
         TEST(client_call_times_out),
         TEST(client_pipelines_requests),
         TEST(client_distinguishes_refused_and_lost_connections),
