@@ -147,10 +147,14 @@ static void exclude_operations(struct test_history *h, struct bytes ops);
 
 /* Excludes all keys that a command or transaction operation may modify. The fields of the arguments
  * tell which keys those are: a single key, those of a transaction's operations, or a range.
- * Arguments with none of these fields count as an unbounded range. That excludes every key, which
- * can hide a violation but cannot cause a false one. */
+ * An operation with none of these fields, such as abort, modifies nothing. */
 static void exclude_affected_keys(struct test_history *h, struct bytes args)
 {
+    struct reader op = reader_of(view_get(args, "op"));
+    const struct bytes op_name = read_str_or_bin(&op, NAME_MAX_BYTES);
+    if (bytes_is(op_name, "get") || bytes_is(op_name, "list")) {
+        return;
+    }
     struct bytes key = view_get(args, "key");
     if (key.size > 0) {
         struct slice name = format_value(key);
@@ -159,7 +163,8 @@ static void exclude_affected_keys(struct test_history *h, struct bytes args)
     } else if (view_get(args, "ops").size > 0 || view_get(args, "compare").size > 0) {
         exclude_operations(h, view_get(args, "ops"));
         exclude_operations(h, view_get(args, "otherwise"));
-    } else {
+    } else if (view_get(args, "prefix").size > 0 || view_get(args, "from").size > 0 ||
+               view_get(args, "to").size > 0) {
         exclude_range(h, args);
     }
 }
