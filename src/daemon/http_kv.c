@@ -221,14 +221,14 @@ static bool add_fence(struct http_call *call, const struct http_request *request
     return true;
 }
 
-/* Parses an optional flag, which is off by default. On failure, sends an error response and returns
- * false. */
+/* Parses an optional flag, which is off by default and on if its value is empty. On failure, sends
+ * an error response and returns false. */
 static bool parse_flag(struct http_call *call, const struct http_request *request, const char *name,
                        bool *is_on)
 {
     char text[HTTP_VALUE_BYTES_MAX] = "0";
     http_query(request, name, text, sizeof text);
-    *is_on = strcmp(text, "1") == 0 || strcmp(text, "true") == 0;
+    *is_on = text[0] == 0 || strcmp(text, "1") == 0 || strcmp(text, "true") == 0;
     if (*is_on || strcmp(text, "0") == 0 || strcmp(text, "false") == 0) {
         return true;
     }

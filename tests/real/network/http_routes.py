@@ -400,15 +400,16 @@ class Http(WithCluster):
             self.assertEqual(self.request(self.leader, method, path, body).status, 200)
 
     def test_flags_follow_their_value(self):
-        for value, is_on in ("1", True), ("true", True), ("0", False), ("false", False):
+        values = {"1": True, "true": True, "": True, "0": False, "false": False}
+        for value, is_on in values.items():
             got = self.request(self.follower, "PUT", "/kv/flag?redirect=" + value, "x")
             self.assertEqual(got.status, 307 if is_on else 200)
-        for value, is_on in ("1", True), ("true", True), ("0", False), ("false", False):
+        for value, is_on in values.items():
             url = f"http://127.0.0.1:{self.leader.http}/kv/flag?raw={value}"
             with urllib.request.urlopen(url) as response:
                 self.assertEqual(response.read() == b"x", is_on)
         for node in self.leader, self.follower:
-            for value in "", "no", "1" * 8:
+            for value in "no", "1" * 8:
                 for method, path in ("GET", "/kv/flag?raw="), ("DELETE", "/kv/flag?redirect="):
                     self.assert_error(self.request(node, method, path + value), 400, "invalid")
         self.assertEqual(self.request(self.leader, "GET", "/kv/flag").status, 200)
