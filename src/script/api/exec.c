@@ -287,7 +287,7 @@ static void read_stop_options(lua_State *L, struct process_spec *spec)
     spec->stop_signal = check_signal(L, -1);
     lua_getfield(L, 2, "stop_ms");
     lua_Number ms = luaL_checknumber(L, -1);
-    spec->stop_us = ms > 0 && ms < STOP_MS_LIMIT ? (uint64_t)(ms * 1000) : 0;
+    spec->stop_us = ms > 0 ? (uint64_t)((ms < STOP_MS_LIMIT ? ms : STOP_MS_LIMIT) * 1000) : 0;
     lua_pop(L, 2);
 }
 

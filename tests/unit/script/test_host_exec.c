@@ -448,6 +448,15 @@ static void leader_processes_are_killed_at_lease_expiry(void **state)
     "setsid sleep 100 >&- 2>&- & " \
     "until grep -q \") . [0-9]* $! $! \" /proc/$!/stat; do sleep 0.01; done; echo $!"
 
+/* The leftover process inherits the ignored signal, and ends by itself. */
+static void leftovers_get_an_unlimited_grace_period(void **state)
+{
+    (void)state;
+    EXPECT("local script = [[trap '' TERM; (sleep 0.2; echo finished) &]]\n"
+           "say('leftover', run({ 'sh', '-c', script }, { stop_ms = math.huge }).stdout)",
+           "leftover finished");
+}
+
 /* This includes descendants that have left the process group. */
 static void descendants_are_killed_with_process(void **state)
 {
@@ -490,6 +499,7 @@ int main(void)
         cmocka_unit_test(host_shutdown_leaks_no_process),
         cmocka_unit_test(leader_processes_are_killed_at_lease_expiry),
         cmocka_unit_test(descendants_are_killed_with_process),
+        cmocka_unit_test(leftovers_get_an_unlimited_grace_period),
     };
     signal(SIGPIPE, SIG_IGN);
     return cmocka_run_group_tests(tests, NULL, NULL);
