@@ -220,6 +220,28 @@ t.it("logged tables are ordered, bounded and free of secrets [slow]", function()
   t.match(second.message, "^err {not_found: ")
 end)
 
+t.it("the report of a trace changes a node's state only when it starts or ends", function()
+  local events = {}
+  for i, kind in ipairs { "node_started", "leader_work_stopped", "node_crashed", "node_stopped" } do
+    local time_ms = fake_cli.NOW_MS - 10 + i
+    events[i] =
+      { source = "node", kind = kind, subject = "n1", nodes = { "n1" }, time_ms = time_ms }
+  end
+  local cli = fake_cli.new {
+    members = { { id = "n1" } },
+    app_trace = { epoch = 0, next = 0, omitted = 0, pending = {}, discarded = {}, records = {} },
+    events = { events = events },
+  }
+  local states = {}
+  function cli.core.write_timeline(_, data)
+    for i, change in ipairs(data.cluster.states) do
+      states[i] = change[3] .. ": " .. change[4]
+    end
+  end
+  cli:run "apps trace app --report=page.html"
+  t.eq(states, { "follower: restart", "down: crash", "down: shut down" })
+end)
+
 t.it("apps trace filters actions and states what is missing", function()
   local now_us = fake_cli.NOW_MS * 1000
   local function record(key, age_s, outcome)

@@ -41,7 +41,9 @@ local function list_states(events, lanes, start_us)
       depose(event, event.subject)
     elseif event.source == "node" and event.kind == "node_stopped" then
       set(event, event.subject, "down", "shut down")
-    elseif event.source == "node" then -- Any other event of a node counts as a restart.
+    elseif event.source == "node" and event.kind == "node_crashed" then
+      set(event, event.subject, "down", "crash")
+    elseif event.source == "node" and event.kind == "node_started" then
       set(event, event.subject, "follower", "restart")
     elseif event.code == "peer_unreachable" and event.kind == "problem" then
       set(event, event.subject, "down", "unreachable")
