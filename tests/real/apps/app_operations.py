@@ -189,6 +189,8 @@ class Console(AppTest):
         self.assertRegex(
             self.console(stdin=session), r'^1\n2\n{ 1, a = "b", x = <cycle> }\n3\nnil\n'
         )
+        sparse = "{ 1, [1.5] = 2, [3] = 3 }"
+        self.assertEqual(self.console(sparse), sparse + "\n")
         self.assertEqual(
             json.loads(self.console("{ 1 }, nil, false, type", "-o", "json"))["values"],
             [[1], None, False, "<function>"],

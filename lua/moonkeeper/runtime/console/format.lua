@@ -66,6 +66,7 @@ local function format_entries(state, value, depth)
     end
   end
   table.sort(keys, precedes)
+  local is_list_item = true
   for i, key in ipairs(keys) do
     if i > ENTRIES_MAX or state.room_bytes < 0 then
       entries[i] = "..."
@@ -74,7 +75,7 @@ local function format_entries(state, value, depth)
     end
     local prefix = ""
     -- The elements of a sequence are shown without their keys.
-    local is_list_item = key == i and keys[1] == 1
+    is_list_item = is_list_item and key == i
     if format.is_name(key) then
       prefix = key .. " = "
       state.room_bytes = state.room_bytes - #key
