@@ -462,7 +462,7 @@ function Cluster:run_until(pred, timeout_ms, message)
     end
     driver.poll_delay(self, start_ms)
   until core.now_ms() > end_ms
-  expect.raise(("timed out after %d ms"):format(timeout_ms), message)
+  expect.raise(("timed out after %d ms"):format(math.floor(timeout_ms)), message)
 end
 
 -- Validates the options of a method that looks for the leader, and returns the option `among`, or nil.
@@ -542,7 +542,7 @@ function Cluster:wait_leader(timeout_ms, opts)
   if leader then
     return leader
   end
-  expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe_nodes(self)))
+  expect.raise(("no leader within %d ms\n%s"):format(math.floor(timeout_ms), describe_nodes(self)))
 end
 
 -- Commands ----------------------------------------------------------------------------------------

@@ -464,6 +464,8 @@ t.it("a cluster rejects invalid arguments, and returns errors if no node is runn
   end
   t.ok(select(2, node:eval "1"))
   t.match(select(2, pcall(c.wait_leader, c, 10)).message, "no leader within 10 ms\n  n1: ")
+  t.match(select(2, pcall(c.wait_leader, c, 10.5)).message, "no leader within 10 ms")
+  t.match(select(2, pcall(c.run_until, c, function() end, 10.5)).message, "timed out after 10 ms")
   t.match(select(2, pcall(c.allow_errors, c, 7)), "pattern must be a string")
   t.match(select(2, pcall(node.query, node, "kv")), "must be strings")
   t.match(select(2, pcall(c.deploy, c, "name", 7, {})), "must be strings")
