@@ -18,8 +18,7 @@ local collector = {}
 -- watermark: the highest log index and term of the deleted events.
 local function is_trimmed(event, trimmed)
   if event.details.index then
-    -- Only a watermark that was edited by hand can lack its index.
-    return event.details.index <= (trimmed.index or trimmed.term)
+    return event.details.index <= trimmed.index
   end
   return event.term <= trimmed.term
 end
