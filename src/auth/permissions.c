@@ -327,7 +327,8 @@ static struct permission required_permission(const struct user *u, const char *w
         }
         return (struct permission){.word = bytes_of_string("lock"), .argument = lock};
     }
-    if (strcmp(word, "admin") == 0 || machine_requires_admin(argument)) {
+    const bool names_machine = strcmp(word, "command") == 0 || strcmp(word, "query") == 0;
+    if (strcmp(word, "admin") == 0 || (names_machine && machine_requires_admin(argument))) {
         return (struct permission){.word = bytes_of_string("admin")};
     }
     return (struct permission){.word = bytes_of_string(word), .argument = argument};

@@ -117,6 +117,9 @@ static void denial_names_required_permission(void **state)
     assert_non_null(strstr(denial_message(&user, "write", "lock/a/b/0001"), "\"lock a/b\""));
     assert_non_null(strstr(denial_message(&user, "write", "tasks/task/"), "\"programs\""));
     assert_non_null(strstr(denial_message(&user, "query", AUTH_USERS_MACHINE), "\"admin\""));
+    assert_non_null(strstr(denial_message(&user, "read", "mk.users"), "\"read mk.users\""));
+    assert_non_null(strstr(denial_message(&user, "query", "mk.users"), "\"admin\""));
+    assert_non_null(strstr(denial_message(&user, "command", "mk.users"), "\"admin\""));
     assert_non_null(strstr(denial_message(&user_unauthenticated, "observe", ""), "token"));
     assert_non_null(strstr(denial_message(&user_anonymous, "programs", ""), "\"programs\""));
     const struct machine_request dump = {
