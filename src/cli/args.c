@@ -28,7 +28,8 @@ struct parser {
 
 static void add_flags(struct parser *p, const struct flag *flags, size_t count)
 {
-    for (size_t i = 0; i < count && p->flags_count < FLAGS_MAX; i++) {
+    ASSERT(p->flags_count + count <= FLAGS_MAX);
+    for (size_t i = 0; i < count; i++) {
         p->flags[p->flags_count++] = flags[i];
     }
 }
