@@ -424,8 +424,10 @@ static int print_report(struct log_report *report)
     }
     enum err err =
         inspect_snapshots(report->inspection, report->verify, on_snapshot, report, &errmsg);
-    if (table) {
+    if (table && err == ERR_OK) {
         print_verdict(report);
+    }
+    if (table) {
         print_segments(report);
     }
     if (err == ERR_OK && !report->verify && report->cli->output != OUTPUT_SIMPLE) {
