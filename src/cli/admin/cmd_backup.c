@@ -421,6 +421,9 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
     if (keep_text != NULL && (!cli_parse_number(keep_text, UINT32_MAX, &keep) || keep == 0)) {
         return cli_usage_error(cli, "invalid --keep \"%s\": must be a positive integer", keep_text);
     }
+    if (verify_only && (keep_text != NULL || local)) {
+        return cli_usage_error(cli, "--verify cannot be combined with --keep or --local");
+    }
     if (verify_only) {
         return verify(cli, argv[0]);
     }

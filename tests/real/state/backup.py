@@ -117,6 +117,11 @@ class Backup(unittest.TestCase):
         again = moonkeeper("backup", "--verify", self.file, "-o", "json")
         self.assertEqual(json.loads(again.stdout), found | {"changed": False})
 
+    def test_verify_rejects_the_flags_for_saving(self):
+        for flag in "--keep=1", "--local":
+            result = moonkeeper("backup", "--verify", flag, self.file)
+            self.assertEqual(result.returncode, 2, result.stderr)
+
     def test_corruption_is_detected(self):
         self.assertEqual(self.backup().returncode, 0)
         with open(self.file, "r+b") as f:
