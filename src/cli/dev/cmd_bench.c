@@ -30,7 +30,7 @@ struct bench {
     struct cli *cli;
     struct clock_port clock;
     struct local_cluster *cluster; /* NULL for an external cluster */
-    char endpoints[ADDRESS_TEXT_MAX * NODES];
+    char leader[ADDRESS_TEXT_MAX]; /* client address in the temporary cluster */
     uint64_t duration_ms;
     uint32_t connections;
     uint32_t depth; /* requests in flight per connection */
@@ -66,7 +66,7 @@ static enum err run_load(const struct bench *b, uint32_t connections, uint32_t d
                          uint64_t duration_us, struct load_result *out, struct errmsg *errmsg)
 {
     const struct load_options options = {
-        .endpoints = b->endpoints,
+        .endpoints = b->cluster == NULL ? b->cli->endpoints : b->leader,
         .cli = b->cluster == NULL ? b->cli : NULL,
         .connections = connections,
         .depth = depth,
@@ -159,7 +159,7 @@ static enum err open_cluster(struct bench *b, unsigned base_port, const char *da
         return err_format(errmsg, ERR_TIMEOUT, "no leader was elected");
     }
     /* Connect to the leader to exclude forwarding overhead. */
-    snprintf(b->endpoints, sizeof b->endpoints, "%s", local_cluster_client(b->cluster, leader));
+    snprintf(b->leader, sizeof b->leader, "%s", local_cluster_client(b->cluster, leader));
     return ERR_OK;
 }
 
@@ -275,8 +275,6 @@ static int run(struct bench *b, unsigned base_port, const char *data_dir)
     if (is_temporary) {
         print_progress(b, "starting three local nodes ...");
         e = open_cluster(b, base_port, data_dir, &errmsg);
-    } else {
-        snprintf(b->endpoints, sizeof b->endpoints, "%s", b->cli->endpoints);
     }
     if (e != ERR_OK) {
         goto done;
