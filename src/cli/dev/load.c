@@ -144,6 +144,7 @@ static enum err handle_response(struct run *run, struct connection *c, struct by
         }
         return ERR_OK;
     }
+    run->result->done++;
     if (run->samples_count < SAMPLES_MAX) {
         uint64_t ns = now_ns() - c->sent_ns[m.msgid % run->options->depth];
         run->samples_us[run->samples_count++] = (uint32_t)(ns / 1000);
@@ -219,7 +220,6 @@ static void summarize(struct run *run)
 {
     struct load_result *r = run->result;
     qsort(run->samples_us, run->samples_count, sizeof *run->samples_us, compare_samples);
-    r->done = run->samples_count;
     r->mean_us = mean(run);
     r->p50_us = percentile(run, 0.50);
     r->p90_us = percentile(run, 0.90);
@@ -229,7 +229,7 @@ static void summarize(struct run *run)
 
 static bool is_complete(const struct run *run)
 {
-    uint64_t replied = run->samples_count + run->result->errors;
+    uint64_t replied = run->result->done + run->result->errors;
     return run->options->requests > 0 && replied >= run->options->requests;
 }
 
