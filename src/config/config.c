@@ -196,7 +196,7 @@ static enum err normalize_host(struct config *c, struct errmsg *errmsg)
                           "%s: host is \"%s\"; it must be a name or an address without a port",
                           c->path, c->host);
     }
-    if (size > HOST_MAX) {
+    if (strlen(c->host) > HOST_MAX) {
         return err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes", c->path,
                           HOST_MAX);
     }

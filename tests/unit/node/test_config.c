@@ -160,6 +160,9 @@ static void advertised_address_uses_host(void **state)
     char text[256];
     snprintf(text, sizeof text, "return {" MINIMUM ", host='%0120d'}", 0);
     assert_error_contains(text, "host is longer than 119 bytes");
+    snprintf(text, sizeof text, "return {" MINIMUM ", host='[%0119d]'}", 0);
+    assert_int_equal(load(text, &c, &errmsg), ERR_OK);
+    config_close(&c);
 }
 
 static void unknown_key_error_has_path_and_suggestion(void **state)
