@@ -26,7 +26,7 @@ struct heap {
 };
 
 /* Like realloc(); a size of 0 frees the block. Returns NULL if the limit would be exceeded or the
- * system is out of memory. Shrinking never fails. */
+ * system is out of memory. The limit does not apply to shrinking. */
 void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes);
 /* Frees cached pages. All blocks must already be freed. */
 void heap_close(struct heap *heap);
