@@ -249,7 +249,9 @@ done:
         e = err_from_errno(errno);
     }
     if (e != ERR_OK) {
+        const int cause = errno;
         unlink(temp_path);
+        errno = cause;
         return e;
     }
     return sync_dir(full_path, strrchr(full_path, '/'));

@@ -14,9 +14,12 @@ bool waker_init(struct waker *w)
     sigaddset(&events, SIGCHLD);
     sigaddset(&events, SIGCONT);
     /* The process may have been started with a standard descriptor closed. The waker must not take
-     * that number, because a supervisor or proxy replaces or closes descriptors 0 to 2. If
-     * signalfd() fails, fcntl() fails too, so one check covers both. */
+     * that number, because a supervisor or proxy replaces or closes descriptors 0 to 2. */
     int fd = signalfd(-1, &events, SFD_CLOEXEC | SFD_NONBLOCK);
+    if (fd < 0) {
+        w->fd = -1;
+        return false;
+    }
     w->fd = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
     close(fd);
     struct sigevent event = {.sigev_notify = SIGEV_SIGNAL, .sigev_signo = SIGCONT};
