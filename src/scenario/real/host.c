@@ -105,6 +105,7 @@ static void on_node_exited(void *ctx)
         loop_timer_set(h->timer, 0); /* poll until the guardian reaps the zombie */
     } else if (h->state == HOST_UP) {
         h->state = HOST_CRASHED;
+        h->pid = 0; /* The guardian reaps the node, and its PID may then be reused. */
         /* on_timer() reports a crash, unless the guardian exits first and thereby explains it. */
         h->unexpected_exit = true;
         loop_timer_set(h->timer, EXIT_GRACE_US);
