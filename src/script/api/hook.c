@@ -259,12 +259,6 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     struct hook_spec spec = read_hook_spec(L, event);
     spec.group = is_ordered ? event_group_of(event) : GROUP_NONE;
     spec.owner = owner;
-    if (strcmp(event, "shutdown") == 0) {
-        /* Only an explicit timeout extends the time for which a shutdown waits. */
-        struct app *app = thread_app(L);
-        app->shutdown_hook_us =
-            max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
-    }
     const bool is_commit = strcmp(event, "commit") == 0;
     spec.filter.includes_rejected = get_bool_option(L, 3, "include_rejected");
     if (spec.filter.includes_rejected && !is_commit) {
@@ -278,6 +272,12 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
      * of its tasks, so the limit on tasks bounds them. */
     if (is_ordered) {
         check_room_for_hook(L);
+    }
+    if (strcmp(event, "shutdown") == 0) {
+        /* Only an explicit timeout extends the time for which a shutdown waits. */
+        struct app *app = thread_app(L);
+        app->shutdown_hook_us =
+            max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
     }
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);

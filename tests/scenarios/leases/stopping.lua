@@ -231,6 +231,23 @@ for _, is_stopping in ipairs { false, true } do
   )
 end
 
+t.it("a rejected hook does not extend a shutdown", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "shutdown"
+  c:start()
+  c:wait_leader()
+  t.eq(
+    c:node(1):eval [[
+    mk.on("shutdown", function() mk.task.sleep(5e4) end)
+    return (pcall(mk.on, "shutdown", print, { timeout_ms = 6e4, on_gap = 1 }))
+  ]],
+    false
+  )
+  local start_ms = c:now_ms()
+  c:stop(1)
+  t.lt(c:now_ms() - start_ms, 20000)
+end)
+
 t.it("two nodes in a long shutdown do not pass the leadership between them [slow]", function()
   local c <close> = t.cluster { n = 5 }
   c:start()
