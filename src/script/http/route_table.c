@@ -89,7 +89,11 @@ static bool accepts_method(const struct route *r, const char *method)
 static bool takes_precedence(const struct route *r, const struct route *other)
 {
     const int order = route_compare(r->pattern, other->pattern);
-    return order < 0 || (order == 0 && strcmp(other->method, "*") == 0);
+    if (order != 0) {
+        return order < 0;
+    }
+    return strcmp(other->method, "*") == 0 ||
+           (strcmp(r->method, "HEAD") == 0 && strcmp(other->method, "GET") == 0);
 }
 
 const struct route *route_find(const struct script_host *host, const struct route_query *query,

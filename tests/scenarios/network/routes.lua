@@ -34,6 +34,20 @@ t.describe("a route", function()
     t.eq(node:http("HEAD", "/hello/you").status, 200)
   end)
 
+  t.it("for HEAD takes precedence over one for GET", function(mode)
+    local _ <close>, node = cluster(mode)
+    t.ok(node:eval [[
+      mk.http.route("HEAD", "/head-first", function() return { status = 204 } end)
+      mk.http.route("GET", "/head-first", function() return { status = 200 } end)
+      mk.http.route("GET", "/get-first", function() return { status = 200 } end)
+      mk.http.route("HEAD", "/get-first", function() return { status = 204 } end)
+      return true
+    ]])
+    for _, path in ipairs { "/head-first", "/get-first" } do
+      t.eq({ node:http("HEAD", path).status, node:http("GET", path).status }, { 204, 200 }, path)
+    end
+  end)
+
   t.it("encodes the field json of its response", function(mode)
     local _ <close>, node = cluster(mode)
     local r = node:http("POST", "/json", '{"a":[1]}')
