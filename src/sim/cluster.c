@@ -39,6 +39,7 @@ struct cluster {
     char names[SIM_NET_HOSTS_MAX][16];
     char addresses[SIM_NET_HOSTS_MAX][32];
     struct sim_process *hosts[SIM_NET_HOSTS_MAX];
+    enum err change_outcome; /* After a violation, the reply can outlast cluster_change(). */
 };
 
 struct cluster_options cluster_defaults(uint64_t seed)
@@ -489,17 +490,17 @@ static void record_outcome(void *ctx, const struct node_reply *reply)
 
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change)
 {
-    enum err outcome = ERR_COUNT; /* no reply yet */
-    if (!send_change_request(c, through, change, record_outcome, &outcome)) {
+    c->change_outcome = ERR_COUNT; /* no reply yet */
+    if (!send_change_request(c, through, change, record_outcome, &c->change_outcome)) {
         return ERR_UNREACHABLE;
     }
-    while (outcome == ERR_COUNT) {
+    while (c->change_outcome == ERR_COUNT) {
         if (!cluster_run(c, POLL_INTERVAL_US)) {
             break;
         }
     }
-    ASSERT(outcome != ERR_COUNT || safety_violation(c->safety) != NULL);
-    return outcome;
+    ASSERT(c->change_outcome != ERR_COUNT || safety_violation(c->safety) != NULL);
+    return c->change_outcome;
 }
 
 /* Returns true if host is the last initial member that still has its original disk. With all disks
