@@ -171,8 +171,14 @@ static bool is_same_state(struct bytes a, struct bytes b)
     return bytes_equal(read_raw(&x), read_raw(&y));
 }
 
-/* Finds the first position at which the sums of the state machines differ. Returns the name that
- * `a` has there, or that of `b` if `a` has ended, or "" if there is no difference. */
+static struct bytes name_of_sum(struct bytes sum)
+{
+    struct reader r = reader_of(sum);
+    read_array(&r);
+    return read_str(&r, ENTRY_MACHINE_NAME_MAX);
+}
+
+/* Finds the first state machine whose hash differs, or "" if there is none. */
 static void find_diverged_machine(struct bytes a, struct bytes b,
                                   char out[ENTRY_MACHINE_NAME_MAX + 1])
 {
@@ -186,9 +192,13 @@ static void find_diverged_machine(struct bytes a, struct bytes b,
         struct bytes of_x = i < count_x ? read_raw(&x) : (struct bytes){0};
         struct bytes of_y = i < count_y ? read_raw(&y) : (struct bytes){0};
         if (!bytes_equal(of_x, of_y)) {
-            struct reader r = reader_of(of_x.size > 0 ? of_x : of_y);
-            read_array(&r);
-            read_text(&r, out, ENTRY_MACHINE_NAME_MAX + 1);
+            /* The lists are sorted, so the lesser of two names is missing from the other list. */
+            const bool is_y_first =
+                of_x.size == 0 ||
+                (of_y.size > 0 && bytes_compare(name_of_sum(of_y), name_of_sum(of_x)) < 0);
+            const struct bytes name = name_of_sum(is_y_first ? of_y : of_x);
+            snprintf(out, ENTRY_MACHINE_NAME_MAX + 1, "%.*s", (int)name.size,
+                     (const char *)name.data);
             return;
         }
     }

@@ -64,6 +64,27 @@ static void divergence_is_reported_everywhere_and_repaired_by_resync(void **ctx)
     rig_end(c);
 }
 
+/* The state machine "a" precedes kv in the list of sums. */
+static void report_names_a_state_machine_that_the_diverged_node_lacks(void **ctx)
+{
+    (void)ctx;
+    static const char key[] = "\1a\0something";
+    struct cluster *c = rig_start(3);
+    write_entries(c, 5);
+    assert_true(cluster_run(c, SECOND));
+    safety_set_corrupted(cluster_safety(c), 7);
+    for (uint32_t host = 0; host < 2; host++) {
+        struct node *n = node_of(c, host);
+        const struct state_hash before = state_hash(n->state);
+        assert_int_equal(state_set(n->state, bytes_of(key, sizeof key), bytes_of_string("odd")),
+                         ERR_OK);
+        hash_check_update(n, bytes_of_string("a"), before);
+    }
+    assert_true(cluster_run(c, 25 * SECOND));
+    assert_string_equal(node_of(c, 2)->hash_check.result.machine, "a");
+    cluster_free(c);
+}
+
 static bool is_quarantined(struct cluster *c, uint32_t host)
 {
     return node_quarantine(node_of(c, host)) != NULL;
@@ -270,6 +291,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(divergence_is_reported_everywhere_and_repaired_by_resync),
+        cmocka_unit_test(report_names_a_state_machine_that_the_diverged_node_lacks),
         cmocka_unit_test(diverged_leader_withdraws_until_it_is_repaired),
         cmocka_unit_test(diverged_node_is_offered_neither_work_nor_leadership),
         cmocka_unit_test(repair_of_an_idle_node_survives_a_restart),
