@@ -192,8 +192,10 @@ static enum err check_request(struct node *n, const struct skip_request *q, stru
     }
     bool can_skip = n->stuck.reason == STUCK_CRASHED || n->stuck.reason == STUCK_FAILED;
     if (stuck_at != q->target || !can_skip) {
-        return err_format(errmsg, ERR_CONFLICT, "the leader, %s, is stuck at another entry: %s",
-                          n->name, n->stuck.text);
+        return err_format(errmsg, ERR_CONFLICT, "the leader, %s, is stuck %s: %s", n->name,
+                          stuck_at != q->target ? "at another entry"
+                                                : "for a reason that a skip does not resolve",
+                          n->stuck.text);
     }
     return check_members(n, q, errmsg);
 }
