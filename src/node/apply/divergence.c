@@ -104,8 +104,9 @@ void divergence_tick(struct node *n, uint64_t now_us)
         }
     } else if (!divergence_affects_snapshot(n)) {
         marker_set(&d->stage, DIVERGENCE_NONE);
-    } else if (now_us >= n->snapshot_take.retry_us) {
-        snapshot_take_renew(n); /* The state is repaired in memory, but not yet on disk. */
+    } else {
+        /* The state is repaired in memory, but not yet on disk. */
+        snapshot_take_renew(n, d->repaired_index);
     }
 }
 

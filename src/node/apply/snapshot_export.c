@@ -39,7 +39,7 @@ static const struct store_snapshot *pin_snapshot(struct node *n,
     if (last.index == 0) {
         if (newest->last.index < request->min) {
             if (n->apply.last_applied >= request->min) {
-                snapshot_take_renew(n); /* The reader will ask again. */
+                snapshot_take_renew(n, request->min); /* The reader will ask again. */
             }
             return NULL;
         }

@@ -161,7 +161,7 @@ static void finish_resync(struct node *n)
         divergence_on_state_replaced(n, false);
     }
     if (in->last.index > before) {
-        snapshot_take_renew(n); /* Persist the new state so that it survives a restart. */
+        snapshot_take_renew(n, in->last.index); /* The new state must survive a restart. */
     } else { /* The state has not advanced, so the log is replayed up to `before`. */
         n->snapshot_take.not_before_index = before;
         reads_on_rollback(n);

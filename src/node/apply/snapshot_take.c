@@ -151,7 +151,6 @@ static void on_save_done(struct store_save *save)
     struct node *n = save->ctx;
     struct snapshot_take *t = &n->snapshot_take;
     end_save(save);
-    t->renew = false;
     state_snapshot_release(n->state, t->root);
     t->root = NULL;
     /* ERR_EXISTS means that the store already has a snapshot that is at least as new. */
@@ -232,7 +231,9 @@ void snapshot_take_round(struct node *n)
             .last = {.index = n->apply.last_applied}, .done = end_save, .ctx = n};
         start_save(n);
     }
-    bool requested = !STAILQ_EMPTY(&t->waiters) || t->renew;
+    bool renews =
+        store_snapshot(n->store)->last.index < t->renew_index && node_now(n) >= t->retry_us;
+    bool requested = !STAILQ_EMPTY(&t->waiters) || renews;
     if ((!requested && !is_due(n)) || !can_take_snapshot(n)) {
         return;
     }
@@ -281,9 +282,9 @@ void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn re
     node_request_round(n);
 }
 
-void snapshot_take_renew(struct node *n)
+void snapshot_take_renew(struct node *n, raft_index min_index)
 {
-    n->snapshot_take.renew = true;
+    n->snapshot_take.renew_index = max_u64(n->snapshot_take.renew_index, min_index);
     node_request_round(n);
 }
 

@@ -58,7 +58,7 @@ struct snapshot_take {
     uint64_t retry_us;           /* Retry time after a failure, or 0. */
     uint32_t failures;           /* Consecutive failures. */
     bool is_history_unsaved;     /* The kv history on disk belongs to a replaced state. */
-    bool renew;                  /* The current snapshot must be replaced. */
+    raft_index renew_index;      /* A snapshot that ends before this index must be replaced. */
     raft_index not_before_index; /* After a rollback, the replay must first reach this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;
     uint32_t waiters_count;
@@ -74,8 +74,8 @@ void snapshot_encode_current_meta(struct node *n, struct buffer *out);
 void snapshot_take_round(struct node *n);
 /* Requests a snapshot of all entries applied so far. Replies with {index, term, bytes}. */
 void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx);
-/* Requests a replacement snapshot as soon as there are newer applied entries. */
-void snapshot_take_renew(struct node *n);
+/* Requests a snapshot that includes min_index. The request stands until one has been saved. */
+void snapshot_take_renew(struct node *n, raft_index min_index);
 void snapshot_take_tick(struct node *n, uint64_t now_us);
 uint64_t snapshot_take_deadline(const struct node *n);
 

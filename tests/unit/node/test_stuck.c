@@ -308,6 +308,33 @@ static void write_value(struct cluster *c, int key, int number, int size_bytes)
     assert_int_equal(rig_call(c, 0, "propose", command).err, ERR_OK);
 }
 
+/* The stuck node has a large state and a slow disk, and the state that it receives is small. */
+static void resync_during_an_older_save_gets_its_own_snapshot(void **ctx)
+{
+    (void)ctx;
+    struct poison p = {.hosts = 4};
+    struct cluster *c = start(&p);
+    make_leader(c, 0);
+    for (int key = 0; key < 60; key++) {
+        write_value(c, key, key, 250000);
+    }
+    struct reply given, saved;
+    propose_poison(c, &given);
+    assert_int_equal(rig_call(c, 0, "propose", "[\"kv\",\"delete_range\",{\"prefix\":\"\"}]").err,
+                     ERR_OK);
+    for (int i = 0; i < 60000 && stuck_at(c, 2) == 0; i++) {
+        assert_true(cluster_run(c, MS));
+    }
+    const raft_index at = stuck_at(c, 2);
+    const struct node *n = sim_process_node(cluster_host(c, 2));
+    sim_process_executor(cluster_host(c, 2))->rule.job = (struct sim_span){100 * MS, 100 * MS};
+    rig_send(c, 2, "snapshot", "[]", &saved);
+    EVENTUALLY(c, stuck_at(c, 2) == 0);
+    assert_true(n->snapshot_take.saving && n->snapshot_take.save.last.index < at);
+    EVENTUALLY(c, store_snapshot(n->store)->last.index >= at);
+    rig_end(c);
+}
+
 /* Both snapshots load into the same staging state, so the leader has to resend its snapshot. */
 static void leader_snapshot_can_arrive_during_rollback(void **ctx)
 {
@@ -377,6 +404,7 @@ int main(void)
         cmocka_unit_test(node_resyncs_if_snapshot_includes_skipped_entry),
         cmocka_unit_test(blocking_query_does_not_observe_a_rollback),
         cmocka_unit_test(leader_is_ready_after_resync),
+        cmocka_unit_test(resync_during_an_older_save_gets_its_own_snapshot),
         cmocka_unit_test(leader_snapshot_replaces_pending_resync),
         cmocka_unit_test(leader_snapshot_can_arrive_during_rollback),
     };
