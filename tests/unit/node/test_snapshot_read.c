@@ -1,6 +1,7 @@
 /* Tests reading a node's snapshot over RPC, as backups and other nodes do. */
 #include <inttypes.h>
 
+#include "node/node_internal.h"
 #include "rig.h"
 #include "wire/view.h"
 
@@ -111,10 +112,32 @@ static void state_exports_are_limited_and_expire(void **unused)
     rig_end(c);
 }
 
+/* Some of the failures affect only the key history, without which the save succeeds. */
+static void requested_snapshot_is_retried_after_a_delay(void **unused)
+{
+    (void)unused;
+    uint32_t failures = 0;
+    for (uint64_t nth = 1; nth <= 6; nth++) {
+        struct cluster *c = rig_start(1);
+        const struct node *n = sim_process_node(cluster_host(c, 0));
+        write_more(c);
+        const raft_index min = node_last_applied(n);
+        sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_NAMES, nth, ERR_NO_SPACE);
+        assert_rejected(read_end(c, min, &(struct saved){0}), ERR_NOT_FOUND);
+        assert_true(cluster_run(c, 500 * MS));
+        failures += n->snapshot_take.failures;
+        assert_true(cluster_run(c, SECOND));
+        assert_true(store_snapshot(n->store)->last.index >= min);
+        rig_end(c);
+    }
+    assert_true(failures > 0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(snapshot_is_retained_while_being_read),
+        cmocka_unit_test(requested_snapshot_is_retried_after_a_delay),
         cmocka_unit_test(outdated_snapshot_triggers_new_save),
         cmocka_unit_test(state_exports_are_limited_and_expire),
     };
