@@ -384,6 +384,13 @@ class Bench(unittest.TestCase):
         self.assertEqual(process.wait(20), 1)
         self.assertEqual(os.listdir(self.directory), [])
 
+    def test_long_list_of_endpoints_is_used_to_its_end(self):
+        last = f"127.0.0.1:{free_port_base()}"
+        with socket.create_server(("127.0.0.1", 0), backlog=100) as listener:
+            endpoints = [f"127.0.0.1:{listener.getsockname()[1]}"] * 70 + [last]
+            done = moonkeeper("bench", "--for=1s", "--clients=71", "-e", ",".join(endpoints))
+        self.assertIn(f"cannot reach {last}", done.stderr)
+
     def test_unreachable_cluster(self):
         self.assertEqual(moonkeeper("bench", "-e", f"127.0.0.1:{free_port_base()}").returncode, 4)
 

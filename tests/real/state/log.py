@@ -167,6 +167,14 @@ class Log(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stderr, f"{snapshot['file']} is corrupt at byte [0-9]+")
 
+    def test_snapshots_that_cannot_be_listed_are_not_valid(self):
+        path = os.path.join(self.data, "snapshot")
+        shutil.rmtree(path)
+        os.symlink("snapshot", path)
+        done = moonkeeper("log", self.data, "--verify")
+        self.assertIn("cannot list", done.stderr)
+        self.assertNotIn("valid", done.stdout)
+
     def test_missing_and_unexpected_files_are_reported(self):
         os.rename(
             os.path.join(self.data, "wal/0000000000000001.log"),
