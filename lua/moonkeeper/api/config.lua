@@ -41,27 +41,32 @@ local sources = {}
 ---@type table<table, table<string, config.Reference>>
 local references_of = setmetatable({}, { __mode = "k" })
 
--- Removes the hidden settings from a new configuration, and records its references and secrets. Returns the
--- jobs that lack a referenced value, as a list of { job, message }.
-local function extract_hidden(values)
-  local missing = values[names.MISSING_SETTING] or {}
-  local resolved = values[names.RESOLVED_SETTING] or {}
-  values[names.HIDDEN_SETTING] = nil
-  values[names.MISSING_SETTING] = nil
-  values[names.RESOLVED_SETTING] = nil
-  for _, entry in ipairs(missing) do
-    entry.job = tree.descend(values, entry.keys)
-  end
+-- Records the references of a configuration, and tells the runtime its secrets.
+local function record_references(values, references)
   -- Two sources can have the same text, so the paths are sorted to make the choice deterministic.
-  for _, path in ipairs(names.sorted_keys(resolved)) do
-    local reference = resolved[path]
+  for _, path in ipairs(names.sorted_keys(references)) do
+    local reference = references[path]
     if reference.source then
       local secret = tree.descend(values, reference.keys)
       sources[secret] = reference.source
       core.add_secret(secret, reference.source)
     end
   end
-  references_of[values] = resolved
+  references_of[values] = references
+end
+
+-- Removes the hidden settings from a new configuration, and records its references. Returns the jobs that
+-- lack a referenced value, as a list of { job, message }.
+local function extract_hidden(values)
+  local missing = values[names.MISSING_SETTING] or {}
+  local references = values[names.RESOLVED_SETTING] or {}
+  values[names.HIDDEN_SETTING] = nil
+  values[names.MISSING_SETTING] = nil
+  values[names.RESOLVED_SETTING] = nil
+  for _, entry in ipairs(missing) do
+    entry.job = tree.descend(values, entry.keys)
+  end
+  record_references(values, references)
   return missing
 end
 
@@ -182,13 +187,13 @@ local function is_local(keys)
 end
 
 -- Returns a message if a setting that the app replicates is a reference.
-local function check_references(values)
+local function find_reference_error(values)
   if not local_settings then
     return nil
   end
-  local resolved = references_of[values] or {}
-  for _, path in ipairs(names.sorted_keys(resolved)) do
-    if not is_local(resolved[path].keys) then
+  local references = references_of[values] or {}
+  for _, path in ipairs(names.sorted_keys(references)) do
+    if not is_local(references[path].keys) then
       local message = (
         "config: %s cannot be a reference, because its value would be stored in the cluster; "
         .. "write the value itself"
@@ -217,6 +222,12 @@ local function copy_without_secrets(values)
     end
   end
   return copy
+end
+
+-- Returns nil if the settings cannot be copied, for example because the script has added a function.
+local function try_copy_without_secrets(values)
+  local ok, copy = pcall(copy_without_secrets, values)
+  return ok and copy or nil
 end
 
 -- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in hides the
@@ -265,15 +276,15 @@ end
 -- invalid setting.
 local function validate(values, schema)
   -- The copy is made first, because the function of a rule can store a secret in another setting.
-  local has_copy, copy
+  local copy
   if references_of[values] and core.has_secrets() then
-    has_copy, copy = pcall(copy_without_secrets, values) -- The script may have added a function.
+    copy = try_copy_without_secrets(values)
   end
   local errors = validator.list_errors(values, schema, references_of[values] or {})
   if #errors == 0 then
     return nil
   end
-  if has_copy then
+  if copy then
     return publish_errors(errors, find_public_errors(copy, schema, references_of[values]))
   end
   return join_errors(errors)
@@ -290,7 +301,7 @@ function config.declare(schema, opts)
   if not ok then
     error(problem, 2)
   end
-  problem = check_references(current) or validate(current, schema)
+  problem = find_reference_error(current) or validate(current, schema)
   core.mark_config_validated(not problem)
   if problem then
     error(problem, 0)
@@ -313,7 +324,7 @@ local function register(fn, policy)
   has_handler = true
   core.on_reconfigure(function(values)
     local missing = extract_hidden(values)
-    local problem = check_references(values)
+    local problem = find_reference_error(values)
     if not problem and declared_schema then
       problem = validate(values, declared_schema)
     end

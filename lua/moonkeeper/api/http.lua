@@ -9,6 +9,7 @@ local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
+local parse_retry_after = require "moonkeeper.api.http.retry_after"
 local encode_query = require("moonkeeper.api.url").encode_query
 
 -- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
@@ -20,7 +21,6 @@ local NO_FILES = {} -- the PEM texts of a request without TLS files
 local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
-local RETRY_AFTER_MAX_S = 1 << 31
 local METHOD_BYTES_MAX = 32
 local CONTROL_EXCEPT_TAB = "[\0-\8\10-\31\127]"
 -- The methods that a route can have. "*" matches any method.
@@ -36,7 +36,7 @@ local ROUTE_METHODS = {
   GRPC = true,
 }
 
-local options = {
+local REQUEST_OPTIONS = {
   method = "string",
   url = "string",
   headers = "table",
@@ -71,7 +71,7 @@ local function check_options(opts, level)
   if type(opts) ~= "table" then
     error("options must be a table, got " .. type(opts), level + 1)
   end
-  names.check_options(opts, options, level + 1)
+  names.check_options(opts, REQUEST_OPTIONS, level + 1)
   if not opts.url then
     error("url is missing", level + 1)
   end
@@ -155,88 +155,12 @@ local function index_headers(list)
   return headers
 end
 
--- Returns the body for the field `json` of a request or response, and adds a content type to `fields`.
-local function encode_json_body(value, fields)
+-- Appends the content type of JSON to `fields`, unless they have a content type.
+local function add_json_content_type(fields)
   if not index_headers(fields)["content-type"] then
     table.insert(fields, "content-type")
     table.insert(fields, "application/json")
   end
-  return json.encode(value)
-end
-
--- Dates, for Retry-After --------------------------------------------------------------------------
-
-local EPOCH_YEAR = 1970
-local EPOCH_DAY = 719469 -- January 1, 1970, if March 1 of the year 0 is day 1
-local MONTHS = {
-  Jan = 1,
-  Feb = 2,
-  Mar = 3,
-  Apr = 4,
-  May = 5,
-  Jun = 6,
-  Jul = 7,
-  Aug = 8,
-  Sep = 9,
-  Oct = 10,
-  Nov = 11,
-  Dec = 12,
-}
-
-local function count_days_since_epoch(year, month, day)
-  -- Starting the year in March puts the leap day last.
-  if month < MONTHS.Mar then
-    year = year - 1
-  end
-  local months_since_march = (month - MONTHS.Mar) % 12
-  local leap_days = year // 4 - year // 100 + year // 400
-  -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
-  -- Adding 2 makes the division round to the right sums: 0 for March, 31 for April, 61 for May, 92 for June.
-  local days_before_month = (153 * months_since_march + 2) // 5
-  return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
-end
-
--- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
-local function parse_date(text)
-  -- "Fri, 01 Mar 2024 12:00:00 GMT" or "Friday, 01-Mar-24 12:00:00 GMT"
-  local day, month_name, year, hour, minute, second =
-    text:match "^%a+, (%d+)[ -](%a+)[ -](%d+) (%d+):(%d+):(%d+) GMT$"
-  if not day then
-    -- "Fri Mar  1 12:00:00 2024"
-    month_name, day, hour, minute, second, year =
-      text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$"
-  end
-  local month = MONTHS[month_name]
-  if not month or #year > 4 or #day > 2 then
-    return nil
-  end
-  year = math.tointeger(year)
-  if year < 100 then -- Two digits stand for a year from 1970 through 2069.
-    year = year + 1900
-    if year < EPOCH_YEAR then
-      year = year + 100
-    end
-  end
-  local days = count_days_since_epoch(year, month, day)
-  local seconds = ((days * 24 + hour) * 60 + minute) * 60 + second
-  return math.tointeger(seconds * 1000)
-end
-
--- Returns the Retry-After delay in ms. An absolute time is measured against the server's clock.
-local function retry_after(headers)
-  local value = headers["retry-after"]
-  if not value then
-    return nil
-  end
-  if value:find "^%d+$" then
-    return math.tointeger(math.min(tonumber(value), RETRY_AFTER_MAX_S)) * 1000
-  end
-  local at_ms = parse_date(value)
-  if not at_ms then
-    return nil
-  end
-  local server_now_ms = parse_date(headers.date or "") or core.wall_ms()
-  return math.max(0, at_ms - server_now_ms)
 end
 
 -- Client ------------------------------------------------------------------------------------------
@@ -300,7 +224,8 @@ local function request(opts, method)
   local fields = flatten_headers(opts.headers, 2)
   local body = opts.body or ""
   if opts.json ~= nil then
-    body = encode_json_body(opts.json, fields)
+    add_json_content_type(fields)
+    body = json.encode(opts.json)
   end
   if opts.aws then
     -- sign() appends headers to `fields`, and rewrites the URL.
@@ -325,7 +250,7 @@ local function request(opts, method)
     status = status,
     headers = headers,
     body = response_body,
-    retry_after_ms = retry_after(headers),
+    retry_after_ms = parse_retry_after(headers),
   }
 end
 
@@ -393,8 +318,8 @@ end
 
 -- Streams a response whose body is a function. Returns a status, the response trailers (in place of headers)
 -- and an empty body.
-local function send_body(res, headers)
-  local stream, err = core.http_stream(res.status or 200, headers)
+local function stream_response(res, fields)
+  local stream, err = core.http_stream(res.status or 200, fields)
   if not stream then
     error(err, 0)
   end
@@ -413,17 +338,18 @@ local function send_body(res, headers)
 end
 
 -- Converts a handler's result into the status, headers and body that the core expects.
-local function respond(res, method)
+local function encode_response(res, method)
   if type(res) ~= "table" then
     error("route handler must return { status, headers, body }, got " .. type(res), 0)
   end
-  local headers = flatten_headers(res.headers, 1)
+  local fields = flatten_headers(res.headers, 1)
   local body = res.body or ""
   if res.json ~= nil and not res.body then
-    body = encode_json_body(res.json, headers)
+    add_json_content_type(fields)
+    body = json.encode(res.json)
   elseif type(body) == "function" then
     if method ~= "HEAD" then
-      return send_body(res, headers)
+      return stream_response(res, fields)
     end
     body = "" -- The response to HEAD has no body, so the function is not called.
   elseif type(body) ~= "string" then
@@ -434,7 +360,7 @@ local function respond(res, method)
       0
     )
   end
-  return res.status or 200, headers, body
+  return res.status or 200, fields, body
 end
 
 -- Returns the name of a field of a handler's result that has no effect, or nil.
@@ -493,7 +419,7 @@ function http.route(method, path, fn, opts)
     req.query = parse_query(req.query)
     req.headers = index_headers(req.headers)
     if not req.query then
-      return respond(TOO_MANY_PARAMETERS, req.method)
+      return encode_response(TOO_MANY_PARAMETERS, req.method)
     end
     local res = fn(req)
     local ignored = not has_warned and find_ignored_field(res)
@@ -501,7 +427,7 @@ function http.route(method, path, fn, opts)
       has_warned = true
       log_ignored_field(method .. " " .. path, ignored)
     end
-    return respond(res, req.method)
+    return encode_response(res, req.method)
   end
   opts = opts or {}
   local timeout_ms = math.ceil(opts.timeout_ms or ROUTE_TIMEOUT_MS)

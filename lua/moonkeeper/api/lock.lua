@@ -154,11 +154,11 @@ end
 
 -- ---- deadlocks -----------------------------------------------------------------------------------
 
-local held = setmetatable({}, { __mode = "v" }) -- the last lock of each name that this app has acquired
+local last_acquired = setmetatable({}, { __mode = "v" }) -- this app's locks, by name
 
 -- Raises an error if the lock cannot be released before the current task has acquired it.
 local function check_deadlock(name, line)
-  local other = held[name]
+  local other = last_acquired[name]
   if not other or not other:is_valid() then
     return
   end
@@ -173,7 +173,7 @@ end
 
 -- Returns true if the current task runs under a lock with this name, whose holder may later wait for it.
 local function is_under_lock(name)
-  local other = held[name]
+  local other = last_acquired[name]
   if not other then
     return false
   end
@@ -270,19 +270,19 @@ local function find_place(contender, prefix, known_ticket)
   end
 end
 
--- Waits for a limited time until a ticket changes. Returns its new record, or nil and an error.
-local function await_change(contender, ticket, left_ms)
+-- Waits at most wait_ms until a ticket changes. Returns its new record, or nil and an error.
+local function await_change(contender, ticket, wait_ms)
   return raft.query("kv", "get", { key = ticket.key }, {
     read = "local",
     index = contender.token,
     changed_from = ticket.version,
-    timeout_ms = math.max(1, math.min(left_ms or RECHECK_MS, contender:remaining_ms(), RECHECK_MS)),
+    timeout_ms = math.max(1, math.min(wait_ms, contender:remaining_ms(), RECHECK_MS)),
   })
 end
 
 -- Waits like await_change(). Returns the ticket if it is known to be unchanged, and otherwise nil.
-local function watch_ticket(contender, ticket, left_ms)
-  local _, err = await_change(contender, ticket, left_ms)
+local function watch_ticket(contender, ticket, wait_ms)
+  local _, err = await_change(contender, ticket, wait_ms)
   if err and err.code == "timeout" then
     return ticket
   end
@@ -292,9 +292,12 @@ local function watch_ticket(contender, ticket, left_ms)
   return nil
 end
 
--- Returns the time until a deadline, or nil if there is no deadline.
-local function time_left_ms(until_ms)
-  return until_ms and math.max(0, until_ms - core.now_ms())
+-- Adapts the lease of a waiter to its place. `ttl_ms` is the TTL that it will have as the holder.
+local function set_waiting_ttl(contender, place, ttl_ms)
+  if place.is_far then
+    ttl_ms = math.max(ttl_ms, queue_ttl_ms(contender))
+  end
+  contender.lease:set_ttl(ttl_ms, place.is_far) -- A far waiter also renews less often.
 end
 
 -- Waits until our ticket is first. Returns true, or nil and an error. Watching only the predecessor
@@ -312,23 +315,24 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
       contender.lease:set_ttl(ttl_ms)
       return true
     end
-    local left_ms = time_left_ms(until_ms)
-    if left_ms == 0 then
+    local wait_ms = RECHECK_MS
+    if until_ms then -- A request with a timeout cannot deadlock.
+      wait_ms = until_ms - core.now_ms()
+    else
+      check_deadlock(contender.name, contender.line)
+      if is_under_lock(contender.name) then -- The holder may begin to wait for this task later.
+        wait_ms = DEADLOCK_CHECK_MS
+      end
+    end
+    if wait_ms <= 0 then
       if not place then
         return nil, err
       end
       return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
-    -- A request with a timeout cannot deadlock. Any other must be checked repeatedly if it runs under the
-    -- same lock, because the holder may begin to wait for it later.
-    if not until_ms then
-      check_deadlock(contender.name, contender.line)
-      left_ms = is_under_lock(contender.name) and DEADLOCK_CHECK_MS or nil
-    end
     if place then
-      local waiting_ttl_ms = place.is_far and math.max(ttl_ms, queue_ttl_ms(contender)) or ttl_ms
-      contender.lease:set_ttl(waiting_ttl_ms, place.is_far) -- A far waiter also renews less often.
-      known_ticket = watch_ticket(contender, place.predecessor, left_ms)
+      set_waiting_ttl(contender, place, ttl_ms)
+      known_ticket = watch_ticket(contender, place.predecessor, wait_ms)
     else
       known_ticket = nil
       task.sleep(RETRY_MS) -- The node may still be starting.
@@ -343,7 +347,7 @@ local function monitor_ticket(contender)
   local ticket = { key = contender.key, version = contender.token }
   local has_ended = contender.lease:wait_end(MONITOR_PAUSE_MS) -- Most locks are released by then.
   while not has_ended do
-    local record, err = await_change(contender, ticket)
+    local record, err = await_change(contender, ticket, RECHECK_MS)
     local is_deleted = record and not record.version
     if is_deleted then
       return contender.lease:finish(REVOKED)
@@ -363,7 +367,7 @@ end
 local Attempt = {
   __close = function(attempt)
     if not attempt.has_succeeded then
-      attempt.lock.lease:__close()
+      attempt.lease:__close()
     end
   end,
 }
@@ -387,7 +391,7 @@ local function acquire(name, opts, line)
     { has_default_ttl = not opts.ttl_ms, stall_tolerance_ms = opts.stall_tolerance_ms }
   )
   local contender = setmetatable({ name = name, line = line, lease = ticket_lease }, Lock)
-  local attempt <close> = setmetatable({ lock = contender }, Attempt)
+  local attempt <close> = setmetatable({ lease = ticket_lease }, Attempt)
   ticket_lease.key = prefix -- A proposal that fails can still create a ticket, whose key is then unknown.
   local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
@@ -405,7 +409,7 @@ local function acquire(name, opts, line)
   end
   core.start_daemon(monitor_ticket, contender)
   attempt.has_succeeded = true
-  held[name] = contender
+  last_acquired[name] = contender
   ticket_lease:set_holder(contender, on_loss)
   return contender
 end

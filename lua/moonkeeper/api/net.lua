@@ -15,7 +15,6 @@ local new_reader = require "moonkeeper.api.net.reader"
 
 local ABORT <const> = true
 local END_OF_STREAM <const> = true
-local ABORT_IF_UNFINISHED <const> = true
 
 local net = {}
 
@@ -162,12 +161,12 @@ local function abort_at_end(lease)
   core.socket_abort_under(lease.work)
 end
 
-local watchers = setmetatable({}, { __mode = "k" }) -- for each lease, the task that runs abort_at_end()
+local abort_tasks = setmetatable({}, { __mode = "k" }) -- for each lease, the task that runs abort_at_end()
 
 -- Starts abort_at_end() for a lease and its enclosing leases, unless it has been started already.
 local function watch_leases(lease)
-  while lease and not watchers[lease] do
-    watchers[lease] = core.start_daemon(abort_at_end, lease)
+  while lease and not abort_tasks[lease] do
+    abort_tasks[lease] = core.start_daemon(abort_at_end, lease)
     lease = lease.outer
   end
 end
@@ -192,7 +191,7 @@ end
 
 -- Returns the error for the script: a timeout names the operation, and a socket that is closed after the end
 -- of its lease yields `fenced`.
-local function explain(connection, operation, err)
+local function translate_error(connection, operation, err)
   if err.code == "timeout" then
     return core.error("timeout", ("cannot %s %s: timed out"):format(operation, connection.label))
   end
@@ -206,31 +205,29 @@ local function explain(connection, operation, err)
 end
 
 --- The right to use one direction of a connection. Tasks do not wait for it: concurrent use is an error.
---- If it is released while `is_unfinished` is set, even by a cancellation, the connection is aborted, because
---- the peer may have seen only a part of an operation. An interrupted read leaves the connection open.
+--- A holder sets `aborts_on_release` while the peer may have seen only a part of an operation, so that a
+--- failure or a cancellation aborts the connection.
 ---@class net.Mutex
 ---@field connection net.Connection
 ---@field verb string What its holder is doing, for error messages.
 ---@field is_taken boolean?
----@field is_unfinished boolean? True while a release must abort the connection.
+---@field aborts_on_release boolean?
 local Mutex = {}
 
 function Mutex:__close()
-  if self.is_unfinished and self.connection.id then
+  if self.aborts_on_release and self.connection.id then
     core.socket_close(self.connection.id, ABORT)
   end
   self.is_taken = false
-  self.is_unfinished = false
+  self.aborts_on_release = false
 end
 
--- Returns the mutex, which the caller releases by closing it. If `is_unfinished` is true, that release aborts
--- the connection, unless the caller has cleared the field after a success.
-local function take_mutex(mutex, is_unfinished)
+-- Returns the mutex, which the caller releases by closing it.
+local function take_mutex(mutex)
   if mutex.is_taken then
     usage_error(("another task is already %s on this socket"):format(mutex.verb))
   end
   mutex.is_taken = true
-  mutex.is_unfinished = is_unfinished
   return mutex
 end
 
@@ -243,7 +240,7 @@ local function receive(connection, until_ms)
       return data
     end
     if err then
-      return nil, explain(connection, "receive from", err)
+      return nil, translate_error(connection, "receive from", err)
     end
   end
 end
@@ -259,18 +256,19 @@ end
 
 -- Sends all data, and returns its size. An incomplete send aborts a stream, but not a datagram socket.
 local function send(connection, data, until_ms)
-  local mutex <close> = take_mutex(connection.sending, not connection.is_datagram)
+  local mutex <close> = take_mutex(connection.sending)
+  mutex.aborts_on_release = not connection.is_datagram
   local offset = 0
   repeat
     -- `sent` is a number of bytes, or false if the call must be repeated.
     local sent, err =
       core.socket_send(connection.id, until_ms, get_lease_end_ms(connection), data, offset)
     if err then
-      return nil, explain(connection, "send to", err)
+      return nil, translate_error(connection, "send to", err)
     end
     offset = offset + (sent or 0)
   until sent and offset == #data -- An empty datagram also needs one successful call.
-  mutex.is_unfinished = false
+  mutex.aborts_on_release = false
   return #data
 end
 
@@ -291,7 +289,7 @@ local function start_tls(connection, opts, until_ms)
     until_ms
   )
   if not started then
-    return nil, explain(connection, "start TLS with", connection_files.add_paths(err, opts))
+    return nil, translate_error(connection, "start TLS with", connection_files.add_paths(err, opts))
   end
   return true
 end
@@ -317,8 +315,7 @@ local function new_connection(socket, host, port)
   return connection
 end
 
--- Replaces the socket's connection. Returns true, or nil and an error. After a failure, the release of
--- `mutex` aborts the new connection.
+-- Replaces the socket's connection. Returns true, or nil and an error. A failure aborts the new one.
 local function connect(socket, host, port, tls)
   local address, address_err = parse_address(host, port)
   if not address then
@@ -331,7 +328,8 @@ local function connect(socket, host, port, tls)
   local connection = new_connection(socket, address.host, address.port)
   local until_ms = core.now_ms() + socket.timeout_ms
   socket.connection = connection
-  local mutex <close> = take_mutex(connection.sending, ABORT_IF_UNFINISHED)
+  local mutex <close> = take_mutex(connection.sending)
+  mutex.aborts_on_release = true
   local _ <close> = take_mutex(connection.receiving)
   connection.sending.verb = "connecting"
   connection.receiving.verb = "connecting"
@@ -346,7 +344,7 @@ local function connect(socket, host, port, tls)
     get_lease_end_ms(connection)
   )
   if not connected then
-    return nil, explain(connection, "connect to", err)
+    return nil, translate_error(connection, "connect to", err)
   end
   if tls then
     connected, err = start_tls(connection, tls, until_ms)
@@ -356,7 +354,7 @@ local function connect(socket, host, port, tls)
   end
   connection.sending.verb = "sending"
   connection.receiving.verb = "receiving"
-  mutex.is_unfinished = false
+  mutex.aborts_on_release = false
   return true
 end
 
@@ -469,7 +467,8 @@ function Tcp:starttls(opts)
   end
   check_server_name(connection.host, opts)
   local _ <close> = take_mutex(connection.receiving)
-  local mutex <close> = take_mutex(connection.sending, ABORT_IF_UNFINISHED)
+  local mutex <close> = take_mutex(connection.sending)
+  mutex.aborts_on_release = true
   -- Unread plaintext may come from an attacker, and would later pass for a part of the secure stream.
   if not connection.reader:is_empty() then
     return nil,
@@ -477,7 +476,7 @@ function Tcp:starttls(opts)
   end
   local started
   started, err = start_tls(connection, opts, core.now_ms() + self.timeout_ms)
-  mutex.is_unfinished = not started
+  mutex.aborts_on_release = not started
   return started, err
 end
 
@@ -509,7 +508,7 @@ local function read(socket, method, argument)
   if data then
     return data
   end
-  mutex.is_unfinished = err.code == "too_large" -- The rest of the stream cannot be interpreted.
+  mutex.aborts_on_release = err.code == "too_large" -- The rest of the stream cannot be interpreted.
   return nil, err, partial
 end
 

@@ -210,23 +210,30 @@ end
 
 local by_owner = {} -- bag of the open watches of each task
 
--- Connects a new watch to the follower. `from` is the option from_index, which may be nil.
-local function register_watch(watch, from)
+-- Returns the first index of a watch without from_index, or nil if it starts in the present. The node applies
+-- entries while its local apps are loading, and their watches must not miss those. Such a watch starts after
+-- the last entry that the node has replayed from before its restart.
+local function get_default_start()
+  if core.starts_with_node() then
+    return core.replay_index() + 1
+  end
+  return nil
+end
+
+-- Connects a new watch to the follower. `from_index` is the caller's option, which may be nil.
+local function register_watch(watch, from_index)
   if not follower then
     follower = start_follower()
   end
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
   -- The queue cannot start before the follower's next batch, nor before the follower receives this prefix.
-  watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
-  watch.has_start = from ~= nil
-  -- The node applies entries while its local apps are loading, and their watches must not miss those. Such
-  -- a watch starts after the last entry that the node has replayed from before its restart.
-  if not from and core.starts_with_node() then
-    from = core.replay_index() + 1
-  end
+  watch.from =
+    math.max(from_index or core.next_index(), follower.next_index, watch.registered_index)
+  watch.has_start = from_index ~= nil
+  local first_wanted = from_index or get_default_start()
   -- A listing reflects every change in the history, so a watch that starts with one is not behind.
-  if from and from < watch.from and not watch.must_list then
-    catch_up.start(watch, from, SKIP_NO_CHANGES)
+  if first_wanted and first_wanted < watch.from and not watch.must_list then
+    catch_up.start(watch, first_wanted, SKIP_NO_CHANGES)
   end
   watch.owner = core.watch_exit() -- The current task, whose end reap() will see; nil in a main chunk.
   dispatcher.add_watch(watch)
@@ -340,7 +347,7 @@ local function read_history(watch)
   -- Changes that the whole listing reflects are not requested, because the history may have lost them.
   if watch.pages and from <= watch.pages[1].index then
     from = watch.pages[1].index + 1
-    skip = 0
+    skip = SKIP_NO_CHANGES
   end
   local reply, err = request_batch(watch, from, skip)
   if not reply then
@@ -411,12 +418,26 @@ local function find_due_request(watch)
   end
 end
 
+-- Calls a result of find_due_request(), and pauses if it must be repeated. Returns false if until_ms leaves
+-- no time for that.
+local function attempt_request(watch, send_request, until_ms)
+  local has_succeeded = send_request(watch)
+  watch.must_retry = not has_succeeded and not watch.failure
+  if watch.must_retry then -- The node is starting, or the user is at one of its limits.
+    if until_ms and core.now_ms() >= until_ms then
+      return false
+    end
+    task.sleep(RETRY_MS)
+  end
+  return true
+end
+
 -- ---- reading -------------------------------------------------------------------------------------
 
 -- A *change* is { index, encoded }, as the queue holds it. An *event* is what the reader receives.
 
 -- Returns the event for an encoded change, or fails the watch and returns nil.
-local function decode(watch, queued_change)
+local function decode_or_fail(watch, queued_change)
   -- If the decoder raises an error, `change` is that error.
   local ok, change, err =
     pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
@@ -464,7 +485,7 @@ local function is_redundant(watch, change)
   if not watch.pages then
     return false
   end
-  local event = decode(watch, change)
+  local event = decode_or_fail(watch, change)
   return event and watch:is_listed(event)
 end
 
@@ -479,10 +500,10 @@ function Watch:is_entry_complete(index)
     end
     core.call_atomic(catch_up.advance, self)
   end
-  local changes = self.queue
-  local position = self.queue.first
-  while changes[position] and changes[position].index == index do
-    if not is_redundant(self, changes[position]) then
+  local queue = self.queue
+  local position = queue.first
+  while queue[position] and queue[position].index == index do
+    if not is_redundant(self, queue[position]) then
       return false
     end
     position = position + 1
@@ -490,40 +511,44 @@ function Watch:is_entry_complete(index)
   return not self.closed
 end
 
--- Takes the next item from the history, the listing or the queue. Returns one of:
---   event         from the listing, ready for the reader;
---   change, true  from the history or the queue, still encoded;
---   nil           if nothing is available.
+-- Returns the next event of the listing, and removes it from the current page.
+local function take_listed_event(watch)
+  local listed = watch.listed
+  local item = listed.items[listed.first]
+  if not item then -- After any page but the last, next() would have requested another one.
+    watch.listed = nil
+    -- The first page is the oldest, so the whole listing reflects all changes up to its index.
+    return { type = "synced", index = watch.pages[1].index }
+  end
+  listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
+  listed.first = listed.first + 1
+  return {
+    type = "set",
+    key = item.key,
+    value = item.value,
+    version = item.version,
+    index = item.version,
+  }
+end
+
+-- Takes the next item. Returns "event" and an event from the listing, or "change" and a change from the
+-- history or the queue, or "none".
 local function take_item(watch)
   if needs_authorization(watch) then -- Nothing is delivered until next() has checked the permission again.
-    return nil
+    return "none"
   end
-  local listed = watch.listed
   local history = watch.history
   local queue = watch.queue
   if history then
     local change = { index = history.index, encoded = history.batch:encoded() }
     catch_up.advance(watch)
-    return change, true
-  elseif listed then
-    local item = listed.items[listed.first]
-    if not item then -- After any page but the last, next() would have requested another one.
-      watch.listed = nil
-      -- The first page is the oldest, so the whole listing reflects all changes up to its index.
-      return { type = "synced", index = watch.pages[1].index }
-    end
-    listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
-    listed.first = listed.first + 1
-    return {
-      type = "set",
-      key = item.key,
-      value = item.value,
-      version = item.version,
-      index = item.version,
-    }
+    return "change", change
+  elseif watch.listed then
+    return "event", take_listed_event(watch)
   elseif queue.first <= queue.last and is_readable(queue[queue.first]) then
-    return dequeue(queue), true
+    return "change", dequeue(queue)
   end
+  return "none"
 end
 
 -- Waits until the watch may have work to do. Returns false if until_ms passes first.
@@ -562,30 +587,23 @@ function Watch:next(ms)
     end
     local send_request = find_due_request(self)
     if send_request then
-      local has_succeeded = send_request(self)
-      self.must_retry = not has_succeeded and not self.failure
-      if self.must_retry then -- The node is starting, or the user is at one of its limits.
-        if until_ms and core.now_ms() >= until_ms then
-          return nil, core.error("timeout", "the state of this node cannot be read yet")
-        end
-        task.sleep(RETRY_MS)
+      if not attempt_request(self, send_request, until_ms) then
+        return nil, core.error("timeout", "the state of this node cannot be read yet")
       end
     else
       self.must_retry = false
-      local item, is_encoded = core.call_atomic(take_item, self)
-      if not item then
-        if not wait_ready(self, until_ms) then
-          return nil, core.error("timeout", "timed out waiting for a change")
-        end
-      elseif not is_encoded then
+      local kind, item = core.call_atomic(take_item, self)
+      if kind == "event" then
         return item
-      else
-        local event = decode(self, item)
+      elseif kind == "change" then
+        local event = decode_or_fail(self, item)
         if event and not self:is_listed(event) then
           event.last = self:is_entry_complete(event.index)
           return event
         end
         core.reset_budget() -- A long listing can make many consecutive changes redundant.
+      elseif not wait_ready(self, until_ms) then
+        return nil, core.error("timeout", "timed out waiting for a change")
       end
     end
   end

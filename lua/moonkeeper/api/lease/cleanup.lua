@@ -25,7 +25,7 @@ local task = require "moonkeeper.api.task"
 ---@field description string Text that identifies it in its health problem.
 ---@field holds lease.Hold[]? The acquired locks that enclose its lease.
 ---@field handle any Its current supervisor.
----@field unconfirmed any Handle of a killed supervisor whose runner may still be running the command.
+---@field killed_handle any A killed supervisor whose runner may still be running the command.
 ---@field start_error any Why the first supervisor could not start.
 ---@field is_due boolean?
 ---@field is_reported boolean? True once a failure has been reported.
@@ -133,7 +133,7 @@ local function replace_supervisor(lease, command, status)
   local may_still_run = command.user and status ~= -core.signal_number "PIPE"
   if may_still_run then
     -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
-    command.unconfirmed = command.unconfirmed or killed
+    command.killed_handle = command.killed_handle or killed
   else
     core.process_release(killed)
   end
@@ -193,7 +193,7 @@ local function record_result(command, status)
   elseif not command.is_reported then
     report_failure(command, "its supervisor gave no reason")
   end
-  command.has_failed = status ~= 0 or command.unconfirmed ~= nil
+  command.has_failed = status ~= 0 or command.killed_handle ~= nil
 end
 
 -- Waits until a finished command is no longer needed, which is normally when its lease is released. However,
@@ -268,6 +268,17 @@ local function bind_to_cleanup_proof(lease)
   end
 end
 
+-- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has run. It
+-- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a proof of its
+-- own, which no command reveals, and has to expire.
+local function bind_to_separate_proofs(enclosing_holds)
+  for _, hold in ipairs(enclosing_holds) do
+    if not hold.lease.has_cleanup_proof then
+      renew_with_proof(hold.lease) -- If the lock was lost, no program can start under it.
+    end
+  end
+end
+
 -- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
 function cleanup.add(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
@@ -288,7 +299,7 @@ function cleanup.wait_until_armed(command)
 end
 
 -- Adds a command if the TTL has room for it. Otherwise, returns an error message.
-local function reserve_time(lease, command)
+local function add_if_time_allows(lease, command)
   command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
   local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
   if err then
@@ -337,17 +348,10 @@ function cleanup.register(lease, command, level)
   if lease.queue_name then
     warn_of_shared_lease(lease)
   end
-  -- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has run. It
-  -- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a proof of its
-  -- own, which no command reveals, and has to expire.
   command.holds = holds.list_enclosing(lease.work)
-  for _, hold in ipairs(command.holds) do
-    if not hold.lease.has_cleanup_proof then
-      renew_with_proof(hold.lease) -- If the lock was lost, no program can start under it.
-    end
-  end
+  bind_to_separate_proofs(command.holds)
   bind_to_cleanup_proof(lease)
-  local err = core.call_atomic(reserve_time, lease, command)
+  local err = core.call_atomic(add_if_time_allows, lease, command)
   if err then
     error("cannot defer the command: " .. err, level + 1)
   end
