@@ -28,6 +28,10 @@ local function read_record(key, flags)
   return pages[1].items[1] or {}
 end
 
+local function has_lease(record)
+  return (record.lease or 0) ~= 0
+end
+
 local function get(args, flags)
   local record = read_record(args[1], flags)
   if not record.version then
@@ -62,9 +66,9 @@ local function prepare_change(key, flags)
 end
 
 -- Returns true if the key has this value and no lease, so that setting it would change neither.
-local function has_value(key, value)
+local function is_already_set(key, value)
   local record = cli.query("kv", "get", { key = key })
-  if not record.version or (record.lease or 0) ~= 0 then
+  if not record.version or has_lease(record) then
     return false
   end
   if record.value == nil then
@@ -95,7 +99,7 @@ local function set(args, flags)
   change.value = read_value(args[2], flags.json)
   -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is still written,
   -- because a write also checks the fence and notifies the watchers.
-  local changed = cli.output ~= "json" or not has_value(change.key, change.value)
+  local changed = cli.output ~= "json" or not is_already_set(change.key, change.value)
   local result = cli.decode(cli.call_machine("propose", "kv", "set", change, options))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
@@ -214,10 +218,10 @@ end
 -- Encodes each record separately, because a listing can exceed the size limit for a single value.
 local function print_json(request, flags)
   local records = {}
-  local last
+  local last_key
   local page = each_record(request, flags, function(item)
     records[#records + 1] = cli.to_json(item)
-    last = item.key
+    last_key = item.key
   end)
   io.write(
     '{"index":',
@@ -225,7 +229,7 @@ local function print_json(request, flags)
     ',"items":[',
     table.concat(records, ","),
     "]",
-    page.more and ',"next":' .. cli.to_json(last) or "",
+    page.more and ',"next":' .. cli.to_json(last_key) or "",
     "}\n"
   )
 end
@@ -276,15 +280,16 @@ end
 -- omitted, because it would outlive its owner.
 local function read_former_items(prefix, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
-  local items = {}
-  if (revision == nil) == (flags.backup == nil) then
+  local has_one_source = (revision ~= nil) ~= (flags.backup ~= nil)
+  if not has_one_source then
     cli.usage_error "expected either --revision or --backup"
   end
   if flags.backup then
     return cli.read_backup(flags.backup, prefix)
   end
+  local items = {}
   each_record({ prefix = prefix, revision = revision }, {}, function(item)
-    if (item.lease or 0) == 0 then
+    if not has_lease(item) then
       items[#items + 1] = item
     end
   end)
@@ -377,39 +382,39 @@ end
 
 -- Returns the changes of a key so far, and the index from which that list is complete.
 local function read_history(key)
-  local last = cli.call("barrier", cli.timeout_ms())
+  local last_index = cli.call("barrier", cli.timeout_ms())
   local changes = {}
-  local first = 1
+  local complete_from = 1
   local from = 1
-  while from <= last do
+  while from <= last_index do
     -- The key range [key, key .. "\0") excludes the longer keys that have this prefix.
-    local reply = cli.call("changes", key, from, NO_WAIT_MS, key, key .. "\0", last)
+    local reply = cli.call("changes", key, from, NO_WAIT_MS, key, key .. "\0", last_index)
     if reply.compacted then
       -- Any changes that were already read are now followed by a gap.
       changes = {}
-      first = reply.compacted
+      complete_from = reply.compacted
       from = reply.compacted
     else
       table.move(cli.decode(reply.changes), 1, #reply.changes, #changes + 1, changes)
       from = reply.next
     end
   end
-  return changes, first
+  return changes, complete_from
 end
 
 local function history(args)
   if #args[1] > KEY_BYTES_MAX then
     cli.usage_error "KEY exceeds the maximum key length"
   end
-  local changes, first = read_history(args[1])
+  local changes, complete_from = read_history(args[1])
   local items = mk.array {}
   for i, change in ipairs(changes) do
     local after = change.after
     items[i] =
       { index = change.index, type = after and "set" or "delete", value = after and after.value }
   end
-  if first > 1 then
-    cli.note(("changes before index %d are no longer retained"):format(first))
+  if complete_from > 1 then
+    cli.note(("changes before index %d are no longer retained"):format(complete_from))
   end
   cli.print_list(items, ">INDEX|TYPE|VALUE", function(item)
     return { item.index, item.type, item.type == "set" and to_cell(item.value) or "" }

@@ -3,8 +3,8 @@
 -- health problems. Nothing here needs a quorum. `cluster` is a survey.Cluster, and `kinds` lists the cron
 -- jobs and task kinds (Queue.summarize).
 local cli = require "moonkeeper.cli"
-local control = require "moonkeeper.cli.control"
 local inventory = require "moonkeeper.cli.apps.inventory"
+local operator_states = require "moonkeeper.cli.status.operator_states"
 local problems = require "moonkeeper.cli.problems"
 local Queue = require "moonkeeper.cli.queue"
 local singletons = require "moonkeeper.cli.singletons"
@@ -19,19 +19,7 @@ local SETTLE_DELAY_MS = 100
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
-local ALL_RECORDS <const> = nil
 local NONE = { "-", "dim" }
--- The subcommands that may be shown as the way to lift a state; see get_undo().
-local UNDO_COMMANDS = {
-  ["undrain"] = true,
-  ["cron resume"] = true,
-  ["workers start"] = true,
-  ["services start"] = true,
-  ["witness remove"] = true,
-  ["services manage"] = true,
-  ["tasks resume"] = true,
-  ["singletons start"] = true,
-}
 
 -- ---- collection ----------------------------------------------------------------------------------
 
@@ -133,42 +121,6 @@ local function print_singletons(statuses)
   singletons.print_list(entries)
 end
 
--- Returns the command that lifts the state of a record, or nil unless it is a known command with plain
--- operands. A user with only the permission "operate" can write any text into a record, and an administrator
--- may paste what is shown into a shell.
-local function get_undo(record)
-  -- This removes a final --prefix or --queue with its value. Any other flag remains, and is refused below.
-  local command = tostring(record.undo):gsub(" %-%-(%l+) [%w_./:@-]+$", { prefix = "", queue = "" })
-  local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
-  if not UNDO_COMMANDS[verb] then
-    return nil
-  end
-  return record.undo
-end
-
--- Returns the pause of a cron job or task kind in the form of a control record.
-local function describe_pause(kind)
-  local script = "tasks"
-  local noun = "task kind "
-  if kind.is_serial then -- The serial kinds are the cron jobs.
-    script = "cron"
-    noun = "cron job "
-  end
-  local record = {
-    state = "paused",
-    subject = noun .. kind.kind,
-    user = kind.pause.user,
-    at_ms = kind.pause.at_ms,
-    undo = ("%s resume %s"):format(script, kind.kind),
-  }
-  if kind.queue ~= script then -- The default queue of a script has the script's name.
-    local flag = script == "tasks" and "queue" or "prefix"
-    record.subject = ("%s (%s %s)"):format(record.subject, flag, kind.queue)
-    record.undo = ("%s --%s %s"):format(record.undo, flag, kind.queue)
-  end
-  return record
-end
-
 local function list_task_kinds(kinds)
   local list = mk.array {}
   for _, kind in ipairs(kinds) do
@@ -235,50 +187,6 @@ local function print_unattended_queues(cluster, kinds)
       cli.printf "  Deploy its app, start or undrain a node, or cancel the work"
     end
   end
-end
-
--- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
--- a quorum. The list is empty for a user who may not read the records.
-local function list_operator_states(kinds)
-  local states = mk.array {}
-  local records = control.try_list(ALL_RECORDS, "local") or {}
-  for i, kind in ipairs(kinds) do
-    if kind.pause then
-      records[i] = describe_pause(kind) -- An integer key cannot collide with the name of a record.
-    end
-  end
-  for name, record in pairs(records) do
-    if record.state then
-      states[#states + 1] = {
-        subject = tostring(record.subject or name),
-        state = tostring(record.state),
-        user = tostring(record.user),
-        at_ms = math.tointeger(record.at_ms),
-        undo = get_undo(record),
-      }
-    end
-  end
-  table.sort(states, function(a, b)
-    return a.subject < b.subject
-  end)
-  return states
-end
-
-local function print_operator_states(kinds)
-  local states = list_operator_states(kinds)
-  if #states == 0 then
-    return
-  end
-  cli.printf ""
-  cli.print_list(states, "SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT", function(entry)
-    return {
-      entry.subject,
-      { entry.state, "warn" },
-      entry.user,
-      entry.at_ms and cli.format_time(entry.at_ms) or NONE,
-      entry.undo and "moonkeeper " .. tostring(entry.undo) or NONE,
-    }
-  end)
 end
 
 local function fetch_leader_hooks(cluster)
@@ -352,7 +260,7 @@ function printers.table(cluster)
   print_singletons(cluster.statuses)
   local kinds = Queue.summarize()
   print_task_kinds(list_task_kinds(kinds))
-  print_operator_states(kinds)
+  operator_states.print(kinds)
   cli.printf(
     "\ncluster %s: %d of %d nodes reachable, quorum is %d%s",
     contacted.cluster,
@@ -383,7 +291,7 @@ function printers.json(cluster)
     leader = leader,
     leader_work = list_leader_work(cluster),
     nodes = nodes,
-    operator_states = list_operator_states(kinds),
+    operator_states = operator_states.list(kinds),
     task_kinds = list_task_kinds(kinds),
   }
 end

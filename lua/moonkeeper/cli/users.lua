@@ -14,12 +14,10 @@ local LEASES_MAX = 999999999
 local CERTIFICATE_DAYS_MAX = 36500
 local DAY_S = 24 * 3600
 
--- Returns a new user token and adds the token's hash and login key to the command arguments.
-local function issue_token(args)
+-- Returns a new user token, and the hash and login key that the state machine stores instead of it.
+local function new_token()
   local secret, hash, login_key = cli.new_user_secret()
-  args.hash = hash
-  args.login_key = login_key
-  return token.format(secret, cli.call "members")
+  return { text = token.format(secret, cli.call "members"), hash = hash, login_key = login_key }
 end
 
 local function print_token(name, text)
@@ -59,12 +57,16 @@ local function list_permissions(user)
   return names.sorted_keys(set)
 end
 
+local function are_equal(permissions, others)
+  return cli.to_json(permissions) == cli.to_json(others)
+end
+
 -- Ends `users add` for a user that already exists, and fails unless it has the wanted permissions. Its token
 -- is not stored, and stdout is usually redirected to a token file, so the message goes to stderr.
 local function confirm_existing(wanted)
   local granted =
     list_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
-  if cli.to_json(granted) ~= cli.to_json(list_permissions(wanted)) then
+  if not are_equal(granted, list_permissions(wanted)) then
     cli.fail(
       "exists",
       ("user %s already exists with other permissions: %s"):format(
@@ -103,8 +105,8 @@ local function explain_useless_grant(word, scope, permissions)
   end
 end
 
--- Returns { name, permissions } from the flags of add or update. Exits if a permission is invalid.
-local function read_user(action, name, flags)
+-- Returns the permissions that the flags grant, such as "write deploy/".
+local function read_permissions(flags)
   local permissions = {}
   for i, flag in ipairs(flags) do -- The array part has each occurrence of a permission flag.
     if flag.name == "submit" and not flag.value:find "[^/]$" then
@@ -116,6 +118,12 @@ local function read_user(action, name, flags)
       permissions[i] = flag.name
     end
   end
+  return permissions
+end
+
+-- Returns { name, permissions } from the flags of add or update. Exits if a permission is invalid.
+local function read_user(action, name, flags)
+  local permissions = read_permissions(flags)
   if #permissions == 0 then
     cli.usage_error(
       ("no permissions given for %s; see moonkeeper users %s --help"):format(name, action)
@@ -155,14 +163,16 @@ end
 
 local function add(args, flags)
   local user = read_user("add", args[1], flags)
-  local text = issue_token(user)
+  local issued = new_token()
+  user.hash = issued.hash
+  user.login_key = issued.login_key
   load_machine()
   local result, err = cli.request_machine("propose", MACHINE, "add", user)
   if err and err.code == "exists" then
     return confirm_existing(user)
   end
   cli.check(result, err)
-  print_token(user.name, text)
+  print_token(user.name, issued.text)
 end
 
 -- A user with `programs` can act as an administrator through a program.
@@ -199,8 +209,7 @@ local function update(args, flags)
   local former = require_user(user.name)
   local old = list_permissions(former)
   local new = list_permissions(user)
-  local result =
-    { name = user.name, permissions = new, changed = cli.to_json(old) ~= cli.to_json(new) }
+  local result = { name = user.name, permissions = new, changed = not are_equal(old, new) }
   if not result.changed then
     return cli.confirm_quietly(result, "%s already has these permissions", user.name)
   end
@@ -221,13 +230,15 @@ end
 local function rotate(args, flags)
   local grace = flags.grace or "1h"
   local rotation = { name = args[1], grace_ms = cli.duration("grace", grace) }
-  local text = issue_token(rotation)
+  local issued = new_token()
+  rotation.hash = issued.hash
+  rotation.login_key = issued.login_key
   local result, err = cli.request_machine("propose", MACHINE, "rotate", rotation)
   if err and err.code == "not_found" then
     fail_unknown_user(rotation.name) -- Before the first user, the error names the state machine.
   end
   cli.check(result, err)
-  print_token(rotation.name, text)
+  print_token(rotation.name, issued.text)
   if cli.output == "table" and rotation.grace_ms > 0 then
     cli.note(("The old token stays valid for %s."):format(grace))
   end
@@ -282,10 +293,8 @@ local function certificate_expiration_ms(flags)
   return (os.time() + days * DAY_S) * 1000
 end
 
-local function certificate(args, flags)
-  local name = args[1]
-  local directory = args[2]
-  local expires_ms = certificate_expiration_ms(flags)
+-- Exits unless the caller uses the token of this user, with which a certificate is signed.
+local function require_token_of(name)
   local hint = (
     "Use --token-file with the token that moonkeeper users add %s printed. If it is lost, run "
     .. "moonkeeper users rotate %s"
@@ -305,6 +314,13 @@ local function certificate(args, flags)
       hint
     )
   end
+end
+
+local function certificate(args, flags)
+  local name = args[1]
+  local directory = args[2]
+  local expires_ms = certificate_expiration_ms(flags)
+  require_token_of(name)
   local exit_code = cli.issue_certificate(name, directory, cli.call "members", expires_ms)
   if exit_code ~= 0 then
     cli.exit(exit_code)

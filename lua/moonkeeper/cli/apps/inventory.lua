@@ -33,20 +33,20 @@ end
 -- The app that a node creates for `moonkeeper eval` is omitted. An outdated app is not loaded, so it appears
 -- only as a problem.
 local function index_apps(cluster)
-  local deployed = {}
+  local is_deployed_by_name = {}
   for _, status in ipairs(cluster.statuses) do
     for _, app in ipairs(status.apps) do
       if app.kind ~= "eval" then
-        deployed[app.app] = deployed[app.app] or app.kind == "deployed"
+        is_deployed_by_name[app.app] = is_deployed_by_name[app.app] or app.kind == "deployed"
       end
     end
     for _, problem in ipairs(status.problems) do
       if problem.code == load_problem.OUTDATED then
-        deployed[problem.subject] = true
+        is_deployed_by_name[problem.subject] = true
       end
     end
   end
-  return deployed
+  return is_deployed_by_name
 end
 
 local function is_outdated(status, name)
@@ -147,24 +147,30 @@ local function find_starting_node(cluster, name)
   return nil
 end
 
+local function print_difference_hint(cluster, name, is_deployed)
+  if not is_deployed then
+    cli.printf "  hint: To run the same app on every node, use moonkeeper apps deploy instead of node.lua"
+    return
+  end
+  local starting_id = find_starting_node(cluster, name)
+  if starting_id then
+    cli.printf(
+      "  hint: %s is starting, and loads the app when it has caught up with a leader",
+      starting_id
+    )
+  else
+    cli.printf "  hint: This is expected during a rollout. To follow it, run moonkeeper apps list"
+  end
+end
+
 --- Prints a warning for each app that is not the same on all reachable nodes.
 function inventory.print_differences(cluster)
-  local deployed = index_apps(cluster)
-  for _, name in ipairs(names.sorted_keys(deployed)) do
-    local variants = list_variants(cluster, name, deployed[name])
+  local is_deployed_by_name = index_apps(cluster)
+  for _, name in ipairs(names.sorted_keys(is_deployed_by_name)) do
+    local variants = list_variants(cluster, name, is_deployed_by_name[name])
     if #variants > 1 then
       cli.alert("warn", 'app "%s" differs between nodes: %s', name, table.concat(variants, "; "))
-      local starting_id = deployed[name] and find_starting_node(cluster, name)
-      if starting_id then
-        cli.printf(
-          "  hint: %s is starting, and loads the app when it has caught up with a leader",
-          starting_id
-        )
-      elseif deployed[name] then
-        cli.printf "  hint: This is expected during a rollout. To follow it, run moonkeeper apps list"
-      else
-        cli.printf "  hint: To run the same app on every node, use moonkeeper apps deploy instead of node.lua"
-      end
+      print_difference_hint(cluster, name, is_deployed_by_name[name])
     end
   end
 end
@@ -246,29 +252,35 @@ local function print_unsettled(deployments)
   end
 end
 
+---@return inventory.Entry[] entries One for each app and node.
+local function list_entries(cluster, app_names, is_deployed_by_name)
+  local entries = mk.array {}
+  for _, name in ipairs(app_names) do
+    for _, node in ipairs(cluster.nodes) do
+      entries[#entries + 1] = describe(node, name, is_deployed_by_name[name])
+    end
+  end
+  return entries
+end
+
 --- Implements `apps list`. It includes the stored apps that no reachable node has loaded.
 function inventory.list()
   local cluster = survey.collect()
-  local entries = mk.array {}
-  local deployed = index_apps(cluster)
+  local is_deployed_by_name = index_apps(cluster)
   local deployments = fetch_deployments(cluster)
   for name, app in pairs(deployments) do
     if app.current or app.rollout then
-      deployed[name] = true
+      is_deployed_by_name[name] = true
     end
   end
-  local app_names = names.sorted_keys(deployed)
+  local app_names = names.sorted_keys(is_deployed_by_name)
   if cli.output == "simple" then
     for _, name in ipairs(app_names) do
       print(name)
     end
     return
   end
-  for _, name in ipairs(app_names) do
-    for _, node in ipairs(cluster.nodes) do
-      entries[#entries + 1] = describe(node, name, deployed[name])
-    end
-  end
+  local entries = list_entries(cluster, app_names, is_deployed_by_name)
   if cli.output == "json" then
     return cli.print(entries)
   end

@@ -70,7 +70,7 @@ end
 
 --- Lets each member check a bundle. If the bundle is too large to send, they check only its references.
 ---@return preview.Findings
-local function check_on_nodes(name, app)
+local function check_on_nodes(name, bundle)
   local nodes = mk.array {}
   local findings = {
     nodes = nodes,
@@ -80,10 +80,10 @@ local function check_on_nodes(name, app)
     missing_programs = {},
     filters = {},
   }
-  local encoded = cli.to_msgpack(app)
+  local encoded = cli.to_msgpack(bundle)
   local success = "valid"
   if #encoded > BUNDLE_BYTES_MAX then
-    encoded = cli.to_msgpack { config = app.config }
+    encoded = cli.to_msgpack { config = bundle.config }
     success = "references valid"
     local note =
       "the app exceeds %d KiB, so the nodes do not look for missing programs or conflicting names"
@@ -133,9 +133,9 @@ local function is_unanimous(obstacle, obstacles)
   return true
 end
 
--- Prints one warning for all nodes that lack the same program for the same jobs.
-local function warn_about_programs(findings)
-  local warnings = {}
+-- Returns a list of { path, jobs, nodes }, where `jobs` is a text that names the users of the program.
+local function group_missing_programs(findings)
+  local groups = {}
   local by_key = {}
   for _, node in ipairs(findings.nodes) do
     for _, missing in ipairs(findings.missing_programs[node.node] or {}) do
@@ -143,11 +143,17 @@ local function warn_about_programs(findings)
       local key = missing.path .. "\n" .. missing.title .. others
       if not by_key[key] then
         by_key[key] = { path = missing.path, jobs = missing.title .. others, nodes = {} }
-        table.insert(warnings, by_key[key])
+        table.insert(groups, by_key[key])
       end
       table.insert(by_key[key].nodes, node.node)
     end
   end
+  return groups
+end
+
+-- Prints one warning for all nodes that lack the same program for the same jobs.
+local function warn_about_programs(findings)
+  local warnings = group_missing_programs(findings)
   for i = 1, math.min(#warnings, PROGRAMS_SHOWN) do
     local warning = warnings[i]
     local ids = table.concat(warning.nodes, ", ")
@@ -158,9 +164,17 @@ local function warn_about_programs(findings)
   if #warnings > PROGRAMS_SHOWN then
     cli.note(("warning: at least %d more programs do not exist"):format(#warnings - PROGRAMS_SHOWN))
   end
-  if warnings[1] then
+  if #warnings > 0 then
     cli.note "  hint: Correct the path, or install the program on these hosts"
   end
+end
+
+-- Like check_on_nodes(), but also prints the findings that never prevent a deployment.
+local function check_and_warn(name, bundle)
+  local findings = check_on_nodes(name, bundle)
+  machines.note_unmatched_filters(findings.filters, bundle.files)
+  warn_about_programs(findings)
+  return findings
 end
 
 -- Reports the names that other apps use. Returns an exit code if that prevents the deployment.
@@ -213,10 +227,8 @@ end
 --- are left to the rollout.
 ---@return preview.Findings
 function preview.require_nodes(deployment)
-  local app = cli.from_msgpack(deployment.bundle)
-  local findings = check_on_nodes(deployment.name, app)
-  machines.note_unmatched_filters(findings.filters, app.files)
-  warn_about_programs(findings)
+  local bundle = cli.from_msgpack(deployment.bundle)
+  local findings = check_and_warn(deployment.name, bundle)
   local exit_code = report_obstacles(deployment, findings)
   if exit_code then
     cli.exit(exit_code)
@@ -243,18 +255,18 @@ function preview.list_added_and_removed(deployment, findings)
     if not stored then
       return
     end
-    local app = cli.from_msgpack(stored)
-    old.path = app.path
-    old.config = app.config
+    local old_bundle = cli.from_msgpack(stored)
+    old.path = old_bundle.path
+    old.config = old_bundle.config
   end
-  local app = cli.from_msgpack(deployment.bundle)
-  local new = { path = app.path, config = app.config, policy = findings.checked_policy }
+  local bundle = cli.from_msgpack(deployment.bundle)
+  local new = { path = bundle.path, config = bundle.config, policy = findings.checked_policy }
   return work_changes.list_added_and_removed(old, new), current and current.version
 end
 
 --- Returns the first error that a reachable node finds in a bundle, or nil.
-function preview.find_error(name, app)
-  for _, node in ipairs(check_on_nodes(name, app).nodes) do
+function preview.find_error(name, bundle)
+  for _, node in ipairs(check_on_nodes(name, bundle).nodes) do
     if node.error then
       return node.error
     end
@@ -405,9 +417,7 @@ function preview.run(deployment)
   local is_current = stored == deployment.bundle
   local upgrades, drift = machines.compare(new.files, is_current)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
-  local findings = check_on_nodes(name, new)
-  machines.note_unmatched_filters(findings.filters, new.files)
-  warn_about_programs(findings)
+  local findings = check_and_warn(name, new)
   local report = {
     app = name,
     dry_run = true,

@@ -74,7 +74,7 @@ local function format_duration(us)
   return us < 1000000 and ("%.1fms"):format(us / 1e3) or ("%.1fs"):format(us / 1e6)
 end
 
-local function note(reader, format, ...)
+local function add_note(reader, format, ...)
   table.insert(reader.notes, format:format(...))
 end
 
@@ -96,24 +96,29 @@ local function classify_subject(subject)
   return directory
 end
 
--- Returns the action in a record of the member `id`, its site and its class.
+-- Returns the text, with hexadecimal escapes for all non-ASCII bytes unless it is valid UTF-8.
+local function escape_binary(text)
+  if utf8.len(text) then
+    return text
+  end
+  return (text:gsub("[\128-\255]", function(byte)
+    return ("\\x%02x"):format(byte:byte())
+  end))
+end
+
+-- Returns the action in a record of the member `id`, and a text that identifies its site.
 local function to_action(id, record)
   -- The first element is the app. A record can stand for `count` repetitions of an action, and
   -- `index` is the log index of its last write, or 0.
-  local _, site, outcome, subject, time_us, duration_us, count, index = table.unpack(record)
-  local version, kind, call, source, callers = table.unpack(site)
-  if not utf8.len(subject) then
-    subject = subject:gsub("[\128-\255]", function(byte)
-      return ("\\x%02x"):format(byte:byte())
-    end)
-  end
+  local _, origin, outcome, subject, time_us, duration_us, count, index = table.unpack(record)
+  local version, kind, call, source, callers = table.unpack(origin)
   local action = {
     node = id,
     time_us = time_us,
     duration_us = duration_us,
     kind = kind,
     call = call,
-    subject = subject,
+    subject = escape_binary(subject),
     source = source,
     callers = mk.array {},
     outcome = outcome,
@@ -125,8 +130,7 @@ local function to_action(id, record)
   for line in callers:gmatch "[^\t]+" do
     table.insert(action.callers, line)
   end
-  local class = classify_subject(subject)
-  return action, table.concat({ id, version, kind, call, source, callers, outcome }, "\n"), class
+  return action, table.concat({ id, version, kind, call, source, callers, outcome }, "\n")
 end
 
 local function is_selected(reader, action)
@@ -159,8 +163,8 @@ local function keep_latest(items, limit)
   return table.move(items, math.max(1, #items - limit + 1), #items, 1, {})
 end
 
-local function add_action(batch, action, site, class)
-  local key = site .. "\n" .. class
+local function add_action(batch, action, site)
+  local key = site .. "\n" .. classify_subject(action.subject)
   if not batch.groups[key] then
     batch.class_counts[site] = (batch.class_counts[site] or 0) + 1
     if batch.class_counts[site] > CLASSES_MAX then
@@ -180,10 +184,10 @@ end
 -- Adds the selected records to a batch, except those that ended before `ended_after_us`.
 local function add_records(reader, batch, id, records, ended_after_us)
   for _, record in ipairs(cli.decode(records)) do
-    local action, site, class = to_action(id, record)
+    local action, site = to_action(id, record)
     reader.first_us = math.min(reader.first_us or action.time_us, action.time_us)
     if action.time_us + action.duration_us >= ended_after_us and is_selected(reader, action) then
-      add_action(batch, action, site, class)
+      add_action(batch, action, site)
     end
   end
 end
@@ -204,9 +208,25 @@ end
 
 -- ---- reading -------------------------------------------------------------------------------------
 
+local function advance_cursor(cursor, page)
+  if cursor.epoch and page.epoch ~= cursor.epoch then
+    cursor.restarted_us = page.epoch
+  end
+  cursor.epoch = page.epoch
+  cursor.next = page.next
+end
+
+-- Adds the actions that have not ended yet, which the last page of a member lists.
+local function add_pending(reader, batch, id, page)
+  add_records(reader, batch, id, page.pending, ANY_TIME_US)
+  if page.omitted > 0 then
+    add_note(reader, "%s has %d more pending actions", id, page.omitted)
+  end
+end
+
 -- Adds a member's new actions to the batch and advances the member's cursor. Returns an error or nil.
 local function read_member(reader, id, cursor, batch)
-  local is_first = not cursor.epoch
+  local is_first_poll = not cursor.epoch
   local discarded_us
   for number = 1, PAGES_MAX do
     local page, err = inspect.request(id, "app_trace", reader.app, cursor.epoch, cursor.next)
@@ -216,34 +236,26 @@ local function read_member(reader, id, cursor, batch)
     if page.epoch ~= cursor.epoch then
       table.insert(batch.starts, { id = id, time_us = page.epoch })
     end
+    advance_cursor(cursor, page)
     -- After a restart, the member repeats the actions that it has saved. They have been read before, so only
     -- the actions that end after the restart are added.
-    if cursor.epoch and page.epoch ~= cursor.epoch then
-      cursor.restarted_us = page.epoch
-    end
-    cursor.epoch = page.epoch
-    cursor.next = page.next
     add_records(reader, batch, id, page.records, cursor.restarted_us or ANY_TIME_US)
     if #page.discarded > 0 then
       -- The element is { app, time of the latest record that the member has discarded }.
       discarded_us = page.discarded[1][2]
     end
-    if is_first and not page.more then
-      -- Pending actions have not ended yet. Only the first poll shows them.
-      add_records(reader, batch, id, page.pending, ANY_TIME_US)
-      if page.omitted > 0 then
-        note(reader, "%s has %d more pending actions", id, page.omitted)
-      end
-    end
     if not page.more then
+      if is_first_poll then
+        add_pending(reader, batch, id, page)
+      end
       break
     end
     if number == PAGES_MAX then
-      note(reader, "%s records actions faster than they can be read", id)
+      add_note(reader, "%s records actions faster than they can be read", id)
     end
   end
   if discarded_us and discarded_us // 1000 >= reader.since_ms then
-    note(
+    add_note(
       reader,
       "%s has discarded some of the most frequent actions up to %s",
       id,
@@ -260,7 +272,7 @@ local function note_starts(reader, starts)
   end
   for _, start in ipairs(starts) do
     if start.time_us > period_start_us then
-      note(
+      add_note(
         reader,
         "%s started at %s; any actions that it had not saved before are missing",
         start.id,
@@ -284,7 +296,7 @@ local function poll(reader, limit)
     local cursor = reader.cursors[id] or {}
     local err = read_member(reader, id, cursor, batch)
     if err and not cursor.is_failing then
-      note(
+      add_note(
         reader,
         "cannot inspect %s: %s; its actions are missing",
         id,
@@ -298,7 +310,7 @@ local function poll(reader, limit)
   note_starts(reader, batch.starts)
   local actions = sort_batch(batch)
   if #actions < batch.count then
-    note(
+    add_note(
       reader,
       "earlier entries of the same source lines are hidden (%d); use --until or -n 0",
       batch.count - #actions
@@ -411,13 +423,13 @@ local function run(args, flags)
   end
   if #actions == 0 and not flags.follow then
     inspect.check_app(reader.members, reader.app)
-    note(reader, "no recorded action matches")
+    add_note(reader, "no recorded action matches")
   end
   if flags.report then
     write_report(reader, actions, describe, function(text)
-      note(reader, "%s", text)
+      add_note(reader, "%s", text)
     end)
-    note(reader, "wrote %s", flags.report)
+    add_note(reader, "wrote %s", flags.report)
     print_batch(reader, {}) -- only the notes
   else
     print_batch(reader, actions)
