@@ -32,7 +32,7 @@ local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
 
-local sources = {} -- by app name, the source of each string that this node has resolved
+local sources_by_app = {} -- the source of each string that this node has resolved
 local latest_texts = {} -- by app name, the text of each source at the last resolution, or false if missing
 
 -- ---- finding and reading references --------------------------------------------------------------
@@ -63,7 +63,7 @@ end
 
 -- Replaces each reference below `parent`, in place, with the result of visit(reference, path, keys). The list
 -- `keys` is reused, so visit() must copy it to keep it.
-local function replace(parent, parent_path, visit, keys)
+local function replace_references(parent, parent_path, visit, keys)
   keys = keys or {}
   for key, value in pairs(parent) do
     local path = ("%s.%s"):format(parent_path, key)
@@ -72,7 +72,7 @@ local function replace(parent, parent_path, visit, keys)
       check_reference(value, path)
       parent[key] = visit(value, path, keys)
     elseif type(value) == "table" then
-      replace(value, path, visit, keys)
+      replace_references(value, path, visit, keys)
     end
     table.remove(keys)
   end
@@ -178,7 +178,7 @@ end
 --- Returns the references in a configuration. Raises an error if one is malformed.
 function references.list(config)
   local list = {}
-  replace(config, "config", function(reference)
+  replace_references(config, "config", function(reference)
     table.insert(list, reference)
     return reference
   end)
@@ -194,7 +194,7 @@ end
 function references.substitute(config, opts)
   local resolved = {} ---@type table<string, references.Entry> By path.
   local unchecked = {}
-  config = replace(deep_copy(config), "config", function(reference, path, keys)
+  config = replace_references(deep_copy(config), "config", function(reference, path, keys)
     local source = describe_source(reference)
     local entry = { keys = { table.unpack(keys) } }
     resolved[path] = entry
@@ -264,7 +264,7 @@ local function resolve_reference(resolution, reference, path, keys)
   end
   local value = convert(reference, path, text)
   if app and type(value) == "string" and value ~= "" then
-    sources[app][value] = source
+    sources_by_app[app][value] = source
     resolution.resolved[path].source = source
   end
   return value
@@ -289,7 +289,7 @@ end
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file, describe_node, app)
   if app then
-    sources[app] = sources[app] or {}
+    sources_by_app[app] = sources_by_app[app] or {}
   end
   ---@type references.Resolution
   local resolution = {
@@ -302,7 +302,7 @@ function references.resolve(config, read_file, describe_node, app)
     missing = {},
     jobs = {},
   }
-  replace(config, "config", function(reference, path, keys)
+  replace_references(config, "config", function(reference, path, keys)
     return resolve_reference(resolution, reference, path, keys)
   end)
   table.sort(resolution.missing, function(a, b)
@@ -339,7 +339,7 @@ end
 --- Marks each reference whose source is in a result of find_changed(). A comparison with the previous
 --- configuration then shows the setting as changed.
 function references.mark_changed(config, changed)
-  replace(config, "config", function(reference)
+  replace_references(config, "config", function(reference)
     reference.has_changed = changed[describe_source(reference)]
     return reference
   end)
@@ -349,13 +349,13 @@ end
 
 --- Returns the strings that have come from references of the app, including those of earlier versions.
 function references.list_values(app)
-  return names.sorted_keys(sources[app] or {})
+  return names.sorted_keys(sources_by_app[app] or {})
 end
 
 --- Replaces each string that came from a reference of the app with a placeholder such as "<file /etc/token>",
 --- and returns the value. Tables are changed in place.
 function references.conceal(app, value)
-  local source = sources[app] and sources[app][value]
+  local source = sources_by_app[app] and sources_by_app[app][value]
   if source then
     return "<" .. source .. ">"
   end

@@ -9,6 +9,7 @@ local exits = require "moonkeeper.apps.history.exits"
 local follow = require "moonkeeper.api.kv.follow"
 local host = require "moonkeeper.apps.host"
 local lapse = require "moonkeeper.apps.history.lapse"
+local operators = require "moonkeeper.apps.history.operators"
 local problems = require "moonkeeper.apps.history.problems"
 local store = require "moonkeeper.apps.history.store"
 local timeline = require "moonkeeper.apps.history.timeline"
@@ -26,7 +27,7 @@ local MEMBER_CHANGES = {
 
 -- The latest term in which each node was elected leader. When a leader is lost, the node's own term may
 -- already be higher.
-local terms = {}
+local elected_terms = {}
 
 local first_term -- The first term in which this process has seen a leader.
 local is_stopping -- True during a shutdown. Otherwise nil, so that records omit the field `stopped`.
@@ -53,7 +54,7 @@ local function on_leader_elected(ev)
       record_process()
     end)
   end
-  terms[ev.leader_id] = ev.term
+  elected_terms[ev.leader_id] = ev.term
   store.record {
     id = "leader/" .. ev.term,
     source = "leader",
@@ -69,7 +70,7 @@ end
 -- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` is that of the
 -- step_down event, so there is one only if this node has stepped down itself.
 local function record_loss(ev, leader, cause, reason)
-  local term = terms[leader]
+  local term = elected_terms[leader]
   if not term then
     return
   end
@@ -157,7 +158,7 @@ local function on_leader_lapse(ev)
   store.record(record)
 end
 
--- ---- other events --------------------------------------------------------------------------------
+-- ---- members and local apps -----------------------------------------------------------------------
 
 local function on_member_change(ev)
   store.record {
@@ -179,7 +180,7 @@ local function on_snapshot(ev)
 end
 
 -- Records that a local app has changed. deployments.lua records the changes of deployed apps.
-local function record_local_change(ev, kind, format)
+local function record_local_change(ev, kind, template)
   local app = host.app(ev.app)
   if not app or app.kind == "deployed" or app.state == "failed" then
     return
@@ -189,7 +190,7 @@ local function record_local_change(ev, kind, format)
     kind = kind,
     time_ms = ev.time_ms,
     app = ev.app,
-    message = format:format(ev.app),
+    message = template:format(ev.app),
   }
 end
 
@@ -202,116 +203,7 @@ local function on_config_change(ev)
   record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
-local active_versions = {} -- versions of the control records that are in effect, by name
-
--- Every node sees the same control records, so the ID is derived from the version of the key.
-local function record_control_change(name, control, version)
-  local user = tostring(control.user)
-  local action = control.action or ("changed " .. controls.PREFIX .. name)
-  -- The client supplies the action, whose control characters could erase the name on a terminal.
-  local message = ("%s %s"):format(user, action):gsub("%c", "?")
-  store.record {
-    id = "control/" .. version,
-    source = "operator",
-    kind = "operator_command",
-    time_ms = control.at_ms,
-    user = user,
-    subject = name,
-    message = message,
-  }
-end
-
-local function record_control_deletion(name, deleted_version)
-  store.record {
-    id = "control_deleted/" .. deleted_version,
-    source = "operator",
-    kind = "operator_command",
-    subject = name,
-    message = controls.PREFIX .. name .. " was deleted",
-  }
-end
-
--- Receives each control record and its changes. A deleted one has neither a value nor a version.
-local function on_control(name, value, version)
-  if not name then
-    return -- This call marks the end of the initial listing.
-  end
-  -- `omitted` names a field that was dropped because of its type.
-  local control, omitted = controls.read(type(value) == "table" and value or {})
-  if omitted then
-    core.log(
-      "warn",
-      "ignoring a control record's field of the wrong type",
-      { name = name, field = omitted }
-    )
-  end
-  -- A record that names its action or its user describes an operator's command. A deletion names neither,
-  -- and is worth recording only if the record was in effect, that is, if it had a `state`.
-  local previous_version = active_versions[name]
-  active_versions[name] = control.state and version or nil
-  if control.action or control.user then
-    record_control_change(name, control, version)
-  elseif previous_version and not version then
-    record_control_deletion(name, previous_version)
-  end
-end
-
-local PAGED_METHODS =
-  { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
-local PAGE_MS = 2000 -- An identical request within this time counts as the next page.
-
-local request_count = 0 -- number of audited requests
-local last_request = {} -- { message, at_ms }
-
--- A command for many tasks sends the same request for each page. Only the first is recorded here, but the
--- server log lists all of them.
-local function is_next_page(ev, message, previous)
-  return PAGED_METHODS[ev.method]
-    and message == previous.message
-    and core.now_ms() - previous.at_ms < PAGE_MS
-end
-
--- Returns the kind and the message of the record for an audited request. Its `action` describes the request
--- in words. That field and `subject` are empty strings if the request has none.
-local function describe_request(ev)
-  local message = ("%s requested %s"):format(ev.user, ev.method)
-  if ev.subject ~= "" then
-    message = message .. " " .. ev.subject
-  end
-  local kind = "admin_request"
-  if ev.action ~= "" then
-    message = ev.user .. " " .. ev.action
-    if ev.method == "mk.jobs submit" then
-      kind = "run_requested"
-    elseif ev.method:find "^mk%.jobs " then
-      kind = "operator_command"
-    end
-  end
-  if not ev.is_certain then
-    message = message .. " (outcome unknown)"
-  end
-  return kind, message
-end
-
--- Each request has its own ID, because merging repetitions would lose their users and times.
-local function on_audit(ev)
-  request_count = request_count + 1
-  local kind, message = describe_request(ev)
-  local previous = last_request
-  last_request = { message = message, at_ms = core.now_ms() }
-  if is_next_page(ev, message, previous) then
-    return
-  end
-  store.record {
-    id = ("request/%s/%06d"):format(store.INCARNATION, request_count),
-    source = "audit",
-    kind = kind,
-    time_ms = ev.time_ms,
-    user = ev.user,
-    subject = ev.subject,
-    message = message,
-  }
-end
+-- ---- submitted records, start and shutdown --------------------------------------------------------
 
 local is_flush_queued = false
 
@@ -386,7 +278,7 @@ end
 
 store.start()
 core.spawn_work(problems.run)
-core.spawn_work(follow, controls.PREFIX, on_control)
+core.spawn_work(follow, controls.PREFIX, operators.on_control)
 core.handle(host.INSPECT_PREFIX .. "events", get_events)
 for event, fn in pairs {
   leader_elected = on_leader_elected,
@@ -401,7 +293,7 @@ for event, fn in pairs {
   snapshot = on_snapshot,
   shutdown = on_shutdown,
   ["moonkeeper.history"] = on_submitted,
-  ["moonkeeper.audit"] = on_audit,
+  ["moonkeeper.audit"] = operators.on_audit,
   ["moonkeeper.leader_lapse"] = on_leader_lapse,
 } do
   core.on(event, fn, { name = "history" })

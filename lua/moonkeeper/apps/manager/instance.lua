@@ -34,11 +34,11 @@ local READ_TIMEOUT_MS = 10000 -- A file on a hung mount must not block a rollbac
 ---@field name string
 ---@field is_loading boolean? True while the host replaces the app, including the old version's grace periods.
 ---@field loaded_id integer? ID of the version that was last loaded successfully.
----@field reloads integer? The node's count of reloads at that load.
----@field restarts integer? The same for forced reloads, which restart even unchanged apps.
----@field change { reloads: integer, outcome: string }? The latest reload that has had an effect.
+---@field loaded_reloads integer? The node's count of reloads at that load.
+---@field loaded_restarts integer? The same for forced reloads, which restart even unchanged apps.
+---@field last_effect { reloads: integer, outcome: string }? The latest reload that has had an effect.
 ---@field has_tried boolean? True after the first attempt to load an accepted version.
----@field failed { reloads: integer, error: string }? The latest such attempt, if it has failed.
+---@field last_failure { reloads: integer, error: string }? The latest such attempt, if it has failed.
 ---@field is_waiting boolean? True if the accepted version is outdated, so that retries are futile.
 ---@field retry loop.Backoff? Reset when one of the next two fields changes.
 ---@field wanted_id integer? ID of the version that converge() is trying to run.
@@ -85,6 +85,26 @@ function Instance.new_file_reader(name)
     end
     return text, err
   end
+end
+
+-- Returns the bundle of a version. Returns nil if it cannot be read at present, and nil and a message if it
+-- is malformed.
+local function fetch_bundle(version)
+  local encoded = core.request(
+    "query",
+    "mk.apps",
+    "bundle",
+    { id = version.id },
+    { read = "local" }
+  )
+  if not encoded then
+    return nil
+  end
+  local bundle = core.msgpack.decode(encoded)
+  if type(bundle) ~= "table" or type(bundle.path) ~= "string" then
+    return nil, "its bundle is malformed"
+  end
+  return bundle
 end
 
 -- Returns the argument of host.load(). Raises an error if a reference cannot be resolved.
@@ -152,15 +172,15 @@ end
 -- Records a successful load. `state` and `old` are the results of host.state() and Instance:app() before it.
 function Instance:record_load(version, state, old)
   -- Only a load that follows a reload of the node has an outcome for find_reload_outcome().
-  if self.reloads ~= state.reloads then
+  if self.loaded_reloads ~= state.reloads then
     local outcome = describe_change(old, self:app())
     if outcome then
-      self.change = { reloads = state.reloads, outcome = outcome }
+      self.last_effect = { reloads = state.reloads, outcome = outcome }
     end
   end
   self.loaded_id = version.id
-  self.reloads = state.reloads
-  self.restarts = state.restarts
+  self.loaded_reloads = state.reloads
+  self.loaded_restarts = state.restarts
 end
 
 --- Makes one attempt to load a version. Has the same results as load().
@@ -176,19 +196,9 @@ function Instance:try_load(version, options)
   if not index or state.is_busy then
     return false
   end
-  local encoded = core.request(
-    "query",
-    "mk.apps",
-    "bundle",
-    { id = version.id },
-    { read = "local" }
-  )
-  if not encoded then
-    return false
-  end
-  local bundle = core.msgpack.decode(encoded)
-  if type(bundle) ~= "table" or type(bundle.path) ~= "string" then
-    return false, "its bundle is malformed"
+  local bundle, bundle_err = fetch_bundle(version)
+  if not bundle then
+    return false, bundle_err
   end
   if outdated.has_source(bundle) then
     return false, outdated.REASON, "outdated"
@@ -198,7 +208,7 @@ function Instance:try_load(version, options)
   if not ok then
     return false, tostring(spec) -- After a failure, this is the error.
   end
-  spec.restart = options.restart or self.restarts ~= state.restarts
+  spec.restart = options.restart or self.loaded_restarts ~= state.restarts
   spec.fresh = options.fresh
   spec.index = index
   local old = self:app()
@@ -302,10 +312,10 @@ function Instance:load_accepted(version, state)
   end
   if failure then
     local message = failure:gsub("\nstack traceback:.*", "")
-    self.failed = { reloads = state.reloads, error = message }
+    self.last_failure = { reloads = state.reloads, error = message }
     self:report_failure(version, failure)
   else
-    self.failed = nil
+    self.last_failure = nil
     self:clear_failure()
   end
   -- The backoff also advances after a success, because the app may fail again right after its start.
@@ -335,7 +345,8 @@ function Instance:converge(version)
   end
   -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that error, and
   -- does not restart the app.
-  if self:is_running(app, version) and self.reloads == state.reloads and not app.reload_failed then
+  local is_up_to_date = self:is_running(app, version) and self.loaded_reloads == state.reloads
+  if is_up_to_date and not app.reload_failed then
     self:clear_failure()
     return nil
   end
@@ -348,14 +359,14 @@ end
 --- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
 --- `moonkeeper apps reload`, or nil if the last one is pending.
 function Instance:find_reload_outcome(after, reloads)
-  if self.reloads and self.reloads >= reloads then
-    if self.change and self.change.reloads > after then
-      return self.change.outcome
+  if self.loaded_reloads and self.loaded_reloads >= reloads then
+    if self.last_effect and self.last_effect.reloads > after then
+      return self.last_effect.outcome
     end
     return "unchanged"
   end
-  if self.failed and self.failed.reloads >= reloads then
-    return "failed", self.failed.error
+  if self.last_failure and self.last_failure.reloads >= reloads then
+    return "failed", self.last_failure.error
   end
 end
 

@@ -11,18 +11,13 @@
 --   running     The next node may switch. Once all have switched, the trial period begins.
 --   confirmed   The trial period is over, and the version has passed all checks on this node.
 --
--- The trial consists of named checks that each return pass, wait or fail. The version is rejected as soon as
--- one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
---
--- Exclusive work that the new version adds may not start until the work that it removes has ended. Such a
--- wait is a *conflict*, and extends the trial. The entry point is Participant:step(), at the end of the file.
-local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
+-- trial_checks.lua decides whether the version passes. The entry point is Participant:step(), at the end of
+-- the file.
 local core = require "moonkeeper.core"
-local find_member = require "moonkeeper.util.find_member"
 local format_failure = require("moonkeeper.api.health.trial").format_failure
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
-local succession = require "moonkeeper.singleton.succession"
+local trial_checks = require "moonkeeper.apps.manager.trial_checks"
 local work_registry = require "moonkeeper.work.registry"
 
 -- Minimum time that a new version must run on this node before the next node switches to that version.
@@ -30,11 +25,8 @@ local SOAK_MS = 1000
 local SAVE_MAX_MS = 10000 -- limit for saving the positions of new commit hooks
 local SAVE_POLL_MS = 10
 local JUDGE_MS = 500 -- interval at which the app's work is judged
-local HOOKS_MAX_MS = 120000 -- limit for the first calls of state hooks, which may have no timeout
--- The state machine rejects the version if this node is silent for the rollout's timeout. Heartbeats and
--- calls to the app therefore get only a fraction of that time: 3 s and 2.5 s of the default 15 s.
+-- The state machine rejects the version if this node is silent for the rollout's timeout.
 local REPORTS_PER_TIMEOUT = 5
-local CALLS_PER_TIMEOUT = 6
 
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0)) -- identifies this process in its claims
@@ -48,210 +40,6 @@ local INCARNATION = ("%016x"):format(math.random(0)) -- identifies this process 
 ---@field delay string? Why the version cannot be confirmed yet.
 ---@field work work_registry.Trial? Set if this node judges the app's singletons and jobs.
 ---@field waited_ms integer? When added work was last seen to wait for removed work.
-
----@class participant.Evidence The input of the checks in one step. observe_work() sets the optional fields.
----@field instance apps.Instance
----@field trial participant.Trial
----@field rollout table The rollout, as described in machines/apps.sm.lua.
----@field node table This node's entry in the rollout.
----@field conflict succession.Obstacle? Set while added work waits for the work of the previous version.
----@field is_extended boolean? True until a whole trial period has passed without a conflict.
----@field work_failure string? Why the work registry rejects the version.
----@field work_delay string? Why the work registry cannot decide yet.
-
--- ---- evidence ------------------------------------------------------------------------------------
-
-local function get_call_timeout_ms(rollout)
-  return math.max(1, rollout.timeout_ms // CALLS_PER_TIMEOUT)
-end
-
--- Returns a succession.Obstacle if added or edited work waits for the work of the previous version.
-local function find_conflict(app)
-  for _, work in ipairs(host.leader_work()) do
-    if work.app == app and work.is_declared and work.awaits_predecessor then
-      return { node = NODE, reason = ("the previous run of %s has not ended"):format(work.name) }
-    end
-  end
-  return succession.find_any_conflict(app)
-end
-
--- Returns the time since which a condition has been true, given the previous result, or nil if it is false.
-local function track_since(condition, since_ms)
-  if not condition then
-    return nil
-  end
-  return since_ms or core.now_ms()
-end
-
--- Adds the state of the app's work to the evidence. For that work, the trial period counts from the time at
--- which all nodes have switched and nothing keeps it from starting.
-local function observe_work(evidence)
-  local name = evidence.instance.name
-  local rollout = evidence.rollout
-  local trial = evidence.trial
-  local have_all_switched = rollout.phase == "trial" or rollout.phase == "confirming"
-  local conflict
-  if have_all_switched and rollout.trial_ms > 0 then
-    conflict = find_conflict(name)
-  end
-  if conflict then
-    trial.waited_ms = core.now_ms()
-  end
-  evidence.conflict = conflict
-  evidence.is_extended = trial.waited_ms ~= nil
-    and core.now_ms() < trial.waited_ms + rollout.trial_ms
-
-  local work = trial.work
-  if work then
-    local has_period_begun = have_all_switched and not conflict
-    local has_period_ended = rollout.phase == "confirming" and not evidence.is_extended
-    work.began_ms = track_since(has_period_begun, work.began_ms)
-    work.ended_ms = track_since(has_period_ended, work.ended_ms)
-    evidence.work_failure, evidence.work_delay =
-      work_registry.judge(name, work, get_call_timeout_ms(rollout))
-  end
-end
-
--- ---- checks --------------------------------------------------------------------------------------
-
-local PASS = "pass"
-local WAIT = "wait"
-local FAIL = "fail"
-
---- The second result is the reason to wait or to fail.
----@alias participant.Check fun(evidence: participant.Evidence): "pass"|"wait"|"fail", string?
-
-local function check_work_has_not_failed(evidence)
-  if evidence.work_failure then
-    return FAIL, evidence.work_failure
-  end
-  return PASS
-end
-
-local function check_node_has_not_restarted(evidence)
-  if evidence.node.incarnation ~= INCARNATION then
-    return FAIL, "the node crashed or was restarted during the trial"
-  end
-  return PASS
-end
-
-local function check_app_has_no_error(evidence)
-  if not evidence.trial.loaded_ms then
-    return PASS -- Any error belongs to the previous version.
-  end
-  local app = evidence.instance:app()
-  if not app then
-    return FAIL, "the app was stopped during the trial"
-  end
-  local failure = app.last_error or app.failure
-  if failure then
-    return FAIL, failure
-  end
-  return PASS
-end
-
--- Returns true if a node is online but has not switched.
-local function has_missed_rollout(rollout, id)
-  for _, node in ipairs(rollout.nodes) do
-    if node.id == id and node.incarnation then
-      return false
-    end
-  end
-  local member = find_member(id)
-  return member ~= nil and member.online
-end
-
--- Waits until the app's singletons, jobs and leader-only work have had their whole trial period.
-local function check_work_has_been_tried(evidence)
-  local conflict = evidence.conflict
-  if conflict then
-    -- After the trial period, a node can switch only once the rollout has ended. If the old work runs on a
-    -- node that has missed the rollout, a wait for the new work would therefore never end.
-    if has_missed_rollout(evidence.rollout, conflict.node) then
-      return PASS
-    end
-    return WAIT, conflict.reason
-  end
-  if evidence.is_extended then
-    return WAIT, "the added work has not run for the trial period yet"
-  end
-  if evidence.work_delay then
-    return WAIT, evidence.work_delay
-  end
-  return PASS
-end
-
--- Without this check, a hook that is slow, or that waits for a slow one, could fail only after the trial.
-local function check_hooks_have_been_tried(evidence)
-  if evidence.rollout.trial_ms == 0 or core.now_ms() >= evidence.trial.loaded_ms + HOOKS_MAX_MS then
-    return PASS
-  end
-  local app = evidence.instance:app()
-  if app and app.has_untried_hooks then
-    return WAIT, "its hooks have not yet handled the present state"
-  end
-  return PASS
-end
-
--- Calls the functions that the app has registered with mk.health.on_trial_end.
-local function check_app_agrees(evidence)
-  local reason = ask_for_delay(evidence.instance.name, get_call_timeout_ms(evidence.rollout))
-  if reason then
-    return WAIT, reason
-  end
-  return PASS
-end
-
----@type participant.Check[] These apply from the claim until the end of the rollout.
-local HEALTH_CHECKS = {
-  check_work_has_not_failed,
-  check_node_has_not_restarted,
-  check_app_has_no_error,
-}
-
----@type participant.Check[] These apply from the end of the trial period until this node has confirmed.
-local READINESS_CHECKS = {
-  check_work_has_been_tried,
-  check_hooks_have_been_tried,
-  check_app_agrees,
-}
-
--- Returns the results of the first check that does not pass, or PASS.
-local function run_checks(checks, evidence)
-  for _, check in ipairs(checks) do
-    local verdict, reason = check(evidence)
-    if verdict ~= PASS then
-      return verdict, reason
-    end
-  end
-  return PASS
-end
-
-local function review_readiness(evidence)
-  local verdict, reason = run_checks(READINESS_CHECKS, evidence)
-  if verdict == WAIT and reason ~= evidence.trial.delay then
-    core.log("info", "extending the trial", { name = evidence.instance.name, reason = reason })
-  end
-  evidence.trial.delay = reason
-end
-
--- Runs the checks that apply at present, and sets `delay` and `failure` of the trial.
-local function review_trial(evidence)
-  local trial = evidence.trial
-  if trial.loaded_ms and trial.reported_state ~= "confirmed" then
-    observe_work(evidence)
-    if evidence.rollout.phase == "confirming" then
-      review_readiness(evidence)
-    end
-  end
-  -- The calls to the app yield, and it can fail in the meantime, so its health is checked last.
-  local verdict, reason = run_checks(HEALTH_CHECKS, evidence)
-  if verdict == FAIL then
-    trial.failure = reason
-  end
-end
-
--- ---- the protocol --------------------------------------------------------------------------------
 
 ---@class apps.Participant
 ---@field instance apps.Instance
@@ -460,13 +248,18 @@ function Participant:step(app)
     return loop.RETRY_MS
   end
   local trial = self:enter_trial(rollout)
-  -- The claim of an earlier process does not allow a load. check_node_has_not_restarted() rejects it below.
-  if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then
+  local has_restarted = node.incarnation ~= INCARNATION -- If so, the review rejects the version.
+  if not has_restarted and not trial.loaded_ms and not trial.failure then
     self:switch(app)
   end
   -- Whenever this task yields, keep_claim() can enter a later rollout, which makes this step obsolete.
   if self.trial == trial and not trial.failure then
-    review_trial { instance = self.instance, trial = trial, rollout = rollout, node = node }
+    trial_checks.review {
+      instance = self.instance,
+      trial = trial,
+      rollout = rollout,
+      has_restarted = has_restarted,
+    }
   end
   if self.trial ~= trial then
     return 0
