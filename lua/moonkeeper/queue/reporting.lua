@@ -5,29 +5,18 @@
 -- the last failed attempt, `last_failed` the last task that has used up its retries, and `outage` all failed
 -- attempts since the last success.
 --
--- The parameter `kind` is a queue.KindStatus. A task is evicted when a retention limit deletes it.
+-- `status` is the queue.KindStatus of a kind. A task is evicted when a retention limit deletes it.
 local core = require "moonkeeper.core"
 local history = require "moonkeeper.api.history"
 local json = require "moonkeeper.api.json"
+local metrics = require "moonkeeper.queue.metrics"
 local program = require "moonkeeper.work.program"
 
 local NO_KIND = "(none)"
 local STRANDED_MS = 5000 -- default of overdue_ms for tasks that no node accepts
-local FAILING_MS = 30000 -- default of overdue_ms for an outage
+local OUTAGE_MS = 30000 -- default of overdue_ms for an outage
 local RECENT_MS = 3600000 -- time for which a failure or an eviction is reported despite later successes
-local HELP = {
-  tasks_runs_total = "Number of tasks that this node recorded as finished, by outcome.",
-  tasks_failed_total = "Permanently failed tasks.",
-  tasks_failed_attempts_total = "Number of failed attempts in the cluster, including retried ones.",
-  tasks_last_duration_seconds = "Duration of the last attempt.",
-  tasks_last_success_timestamp_seconds = "Unix time at which the last successful task ended.",
-  tasks_queued = "Number of queued tasks in the cluster, including delayed ones.",
-  tasks_running = "Number of running tasks in the cluster.",
-  tasks_paused = "Whether the kind is paused.",
-  tasks_retained_failures = "Number of failed tasks that have not been retried, purged or evicted.",
-  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause.",
-  tasks_evicted_total = "Number of failed tasks in the cluster that a retention limit has deleted.",
-}
+local FINAL_STATES = { done = true, failed = true, canceled = true }
 
 ---@class queue.Outage
 ---@field first_ms integer Cluster time of the first failure.
@@ -37,11 +26,6 @@ local HELP = {
 ---@field is_isolated boolean? With `id`, whether the kind has succeeded since that task was submitted.
 
 local reporting = {}
-
-local function open_metric(name, labels)
-  local open = name:find "_total$" and core.metrics.counter or core.metrics.gauge
-  return open(name, labels, { help = HELP[name] })
-end
 
 -- Names a run, or a kind if there is no `id`.
 function reporting.describe(run)
@@ -61,25 +45,18 @@ function reporting.prepare(run, args)
   return { id = run.id }, env
 end
 
--- ---- events and metrics --------------------------------------------------------------------------
-
-local counters = { done = {}, failed = {}, canceled = {} } -- series of tasks_runs_total, by state and kind
+-- ---- results -------------------------------------------------------------------------------------
 
 -- Counts a task whose end this node has recorded, and logs it if it has failed. The outcome "repeated" is not
 -- the end of a task, but a late result of an earlier attempt.
 function reporting.on_result(run)
-  local by_kind = counters[run.state]
-  if not by_kind or run.outcome == "repeated" then
+  if not FINAL_STATES[run.state] or run.outcome == "repeated" then
     return
   end
-  if not by_kind[run.kind] then
-    by_kind[run.kind] = open_metric("tasks_runs_total", { kind = run.kind, outcome = run.state })
-  end
-  by_kind[run.kind]:add()
+  metrics.count_finished(run)
   if run.state ~= "failed" then
     return
   end
-  open_metric("tasks_failed_total"):add()
   local name = "task " .. run.id
   if run.kind ~= NO_KIND then
     name = name .. " of kind " .. run.kind
@@ -90,69 +67,6 @@ function reporting.on_result(run)
     "tasks: task failed",
     { id = run.id, attempt = run.attempt, err = run.error, code = run.code, signal = run.signal }
   )
-end
-
--- By the name of a kind, the set of queues that have it. They share the series without the label `queue`.
-local exporters = {}
-
--- Records whether a queue still exports a kind. Returns true if any queue does.
-local function update_exporters(kind, is_obsolete)
-  local queues = exporters[kind.name] or {}
-  if is_obsolete then
-    queues[kind.queue] = nil
-  else
-    queues[kind.queue] = true
-  end
-  local has_exporter = next(queues) ~= nil
-  exporters[kind.name] = has_exporter and queues or nil
-  return has_exporter
-end
-
-local function remove_counters(name)
-  for state, by_kind in pairs(counters) do
-    open_metric("tasks_runs_total", { kind = name, outcome = state }):remove()
-    by_kind[name] = nil
-  end
-end
-
--- Updates the series of a kind, or removes them if nothing is left of the kind. Series outlive a restart of
--- the app, so they must be opened before they can be removed.
-local function export_metrics(kind)
-  local record = kind.record
-  local shared = { kind = kind.name }
-  local own = { kind = kind.name, queue = kind.queue }
-  local is_obsolete = record.is_removed and record.queued + record.running + record.failed == 0
-  local has_exporter = update_exporters(kind, is_obsolete)
-  -- The series of an obsolete kind are removed. One without the label `queue` stays while any queue has the
-  -- kind.
-  local function set(name, labels, value)
-    if not is_obsolete then
-      open_metric(name, labels):set(value)
-    elseif labels.queue or not has_exporter then
-      open_metric(name, labels):remove()
-    end
-  end
-  if not has_exporter then
-    remove_counters(kind.name)
-  end
-  open_metric "tasks_failed_total" -- Opening the counter exports it as 0 before the first failure.
-  if record.duration_ms then
-    set("tasks_last_duration_seconds", shared, record.duration_ms / 1000)
-  end
-  if record.succeeded_ms then
-    set("tasks_last_success_timestamp_seconds", shared, record.succeeded_ms // 1000)
-  end
-  local age_ms = 0
-  if record.oldest_ms and not record.pause then
-    age_ms = math.max(0, core.median_wall_ms() - record.oldest_ms)
-  end
-  set("tasks_oldest_queued_seconds", own, age_ms / 1000)
-  set("tasks_queued", own, record.queued)
-  set("tasks_running", own, record.running)
-  set("tasks_paused", own, record.pause and 1 or 0)
-  set("tasks_retained_failures", own, record.failed)
-  set("tasks_failed_attempts_total", own, record.failed_attempts or 0)
-  set("tasks_evicted_total", own, record.evicted or 0)
 end
 
 -- ---- problems ------------------------------------------------------------------------------------
@@ -168,50 +82,50 @@ end
 -- Returns true if a kind's outage says more about one task than about the kind, because no other task has
 -- failed since the last success. With overdue_ms, that success must have followed the task's submission.
 -- Tasks without a kind are unrelated to each other, so they need no success to compare with.
-local function is_one_bad_task(kind)
-  local outage = kind.record.outage
-  if kind.overdue_ms then
+local function is_one_bad_task(status)
+  local outage = status.record.outage
+  if status.overdue_ms then
     return outage.is_isolated
   end
   if not outage.id then
     return false
   end
-  return kind.record.succeeded_ms ~= nil or kind.name == NO_KIND
+  return status.record.succeeded_ms ~= nil or status.name == NO_KIND
 end
 
 -- Returns true if the outage of a kind has lasted for too long.
-local function is_failing(kind)
-  local outage = kind.record.outage
-  local failure = kind.record.failure or {}
+local function has_long_outage(status)
+  local outage = status.record.outage
+  local failure = status.record.failure or {}
   if not outage then
     return false
   end
   -- Without overdue_ms, a single bad task stops counting as an outage once it has ended.
-  if is_one_bad_task(kind) and not failure.is_retrying and not kind.overdue_ms then
+  if is_one_bad_task(status) and not failure.is_retrying and not status.overdue_ms then
     return false
   end
-  local limit_ms = kind.overdue_ms or FAILING_MS
+  local limit_ms = status.overdue_ms or OUTAGE_MS
   if outage.last_ms - outage.first_ms >= limit_ms then
-    return kind.is_overdue(0) -- true unless the kind is paused
+    return status.is_overdue(0) -- true unless the kind is paused
   end
   -- A running attempt may still succeed, so the time since the last failure does not count yet. After many
   -- failures it does count, but the limit is then at least twice the duration of the last success.
-  if kind.record.running > 0 then
-    if (outage.count or 0) < kind.record.policy.failing_after then
+  if status.record.running > 0 then
+    if (outage.count or 0) < status.record.policy.failing_after then
       return false
     end
-    local success_duration_ms = kind.record.success_ms or 0
+    local success_duration_ms = status.record.success_ms or 0
     limit_ms = math.max(limit_ms, 2 * success_duration_ms)
   end
-  return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
+  return status.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
 end
 
-local function describe_kind(kind)
-  return kind.name == NO_KIND and "without a kind" or "of kind " .. kind.name
+local function describe_kind(status)
+  return status.name == NO_KIND and "without a kind" or "of kind " .. status.name
 end
 
-local function format_count(kind, count)
-  return ("%d task%s %s"):format(count, count == 1 and "" or "s", describe_kind(kind))
+local function format_count(status, count)
+  return ("%d task%s %s"):format(count, count == 1 and "" or "s", describe_kind(status))
 end
 
 local function quote_for_shell(word)
@@ -222,51 +136,50 @@ local function quote_for_shell(word)
 end
 
 -- Returns a command line for a remedy. Its argument defaults to the name of the kind.
-local function format_command(kind, words, argument)
-  local command = ("moonkeeper tasks %s %s"):format(words, quote_for_shell(argument or kind.name))
-  if kind.queue == "tasks" then
+local function format_command(status, words, argument)
+  local command = ("moonkeeper tasks %s %s"):format(words, quote_for_shell(argument or status.name))
+  if status.queue == "tasks" then
     return command
   end
-  return command .. " --queue " .. kind.queue
+  return command .. " --queue " .. status.queue
 end
 
 -- Each of the following checks returns a problem or nil.
 
-local function check_stranded(kind)
-  if not kind.stranded then
+local function check_stranded(status)
+  if not status.stranded then
     return nil
   end
   return {
-    after_ms = kind.overdue_ms or STRANDED_MS,
-    cause = format_count(kind, kind.stranded) .. " in the queue cannot run on any online node",
+    after_ms = status.overdue_ms or STRANDED_MS,
+    cause = format_count(status, status.stranded) .. " in the queue cannot run on any online node",
     remedy = "Start a node with the required label and kind, or use "
-      .. format_command(kind, "cancel --state queued --kind"),
+      .. format_command(status, "cancel --state queued --kind"),
   }
 end
 
-local function check_overdue(kind)
-  local is_down = is_failing(kind)
+local function check_overdue(status)
   local reason
-  if is_down then
-    reason = "no attempt succeeds, most recently: " .. describe_exit(kind.record.failure or {})
-  elseif kind.is_late then
+  if has_long_outage(status) then
+    reason = "no attempt succeeds, most recently: " .. describe_exit(status.record.failure or {})
+  elseif status.is_late then
     reason = "they have waited or run for longer than overdue_ms"
   else
     return nil
   end
-  local is_minor = not kind.is_late and is_one_bad_task(kind)
+  local is_minor = not status.is_late and is_one_bad_task(status)
   return {
     severity = is_minor and "warning" or "error",
-    cause = ("tasks %s are overdue: %s"):format(describe_kind(kind), reason),
+    cause = ("tasks %s are overdue: %s"):format(describe_kind(status), reason),
     remedy = ("See %s. Remove the cause, or use %s"):format(
-      format_command(kind, "list --kind"),
-      format_command(kind, "pause")
+      format_command(status, "list --kind"),
+      format_command(status, "pause")
     ),
   }
 end
 
-local function check_failed_tasks(kind)
-  local record = kind.record
+local function check_failed_tasks(status)
+  local record = status.record
   local last = record.last_failed
   if record.failed <= 0 or not last then
     return nil
@@ -279,17 +192,17 @@ local function check_failed_tasks(kind)
   return {
     severity = "warning",
     cause = ("%s failed, most recently: %s"):format(
-      format_count(kind, record.failed),
+      format_count(status, record.failed),
       describe_exit(last)
     ),
     remedy = ("See %s, and retry or purge the tasks"):format(
-      format_command(kind, "list --state failed --kind")
+      format_command(status, "list --state failed --kind")
     ),
   }
 end
 
-local function check_evicted_tasks(kind)
-  local record = kind.record
+local function check_evicted_tasks(status)
+  local record = status.record
   if not is_recent(record.evicted_ms) then
     return nil
   end
@@ -300,15 +213,15 @@ local function check_evicted_tasks(kind)
   end
   return {
     cause = ("the retention limit has deleted %s that had failed"):format(
-      format_count(kind, record.evicted)
+      format_count(status, record.evicted)
     ),
     remedy = "Retry or purge the tasks, or raise failed_history, failed_history_bytes or the quota",
   }
 end
 
 -- A task's idempotency key is deleted together with the task, after which a duplicate is not recognized.
-local function check_evicted_key(kind)
-  local evicted = kind.record.evicted_key
+local function check_evicted_key(status)
+  local evicted = status.record.evicted_key
   if not evicted or not is_recent(evicted.at_ms) then
     return nil
   end
@@ -317,63 +230,63 @@ local function check_evicted_key(kind)
     cause = (
       "the retention limit has deleted the idempotency key of a task %s after only %d s, so the "
       .. "task could run again"
-    ):format(describe_kind(kind), evicted.age_ms // 1000),
+    ):format(describe_kind(status), evicted.age_ms // 1000),
     remedy = "Use fewer keys or smaller arguments and results, or raise history_bytes and the quota",
   }
 end
 
-local function check_full(kind)
-  if not kind.is_full then
+local function check_full(status)
+  if not status.is_full then
     return nil
   end
   return {
     cause = ("the queue is full and rejects submissions: %s queued"):format(
-      format_count(kind, kind.record.queued)
+      format_count(status, status.record.queued)
     ),
     remedy = "Add slots, purge tasks, or raise max_queued or the state quota",
   }
 end
 
-local function check_failing_nodes(kind)
-  if not kind.failing[1] then
+local function check_failing_nodes(status)
+  if not status.failing[1] then
     return nil
   end
   -- The record of the consecutive failures on the first such node, which names the last failed attempt.
-  local streak = kind.record.failing[kind.failing[1]]
-  local show_last_failure = format_command(kind, "logs --attempt " .. streak.attempt, streak.id)
+  local streak = status.record.failing[status.failing[1]]
+  local show_last_failure = format_command(status, "logs --attempt " .. streak.attempt, streak.id)
   return {
     severity = "warning",
     cause = ("tasks %s keep failing on %s and succeed elsewhere"):format(
-      describe_kind(kind),
-      table.concat(kind.failing, ", ")
+      describe_kind(status),
+      table.concat(status.failing, ", ")
     ),
     remedy = (
       "See %s, and repair the host. "
       .. "It gets only occasional tasks until one succeeds, or until %s"
-    ):format(show_last_failure, format_command(kind, "resume")),
+    ):format(show_last_failure, format_command(status, "resume")),
   }
 end
 
 -- Exports the metrics of a kind, and returns its problems by key.
----@param kind queue.KindStatus Described in queue/monitor.lua.
-function reporting.examine(kind)
-  export_metrics(kind)
+---@param status queue.KindStatus Described in queue/monitor.lua.
+function reporting.examine(status)
+  metrics.export_kind(status)
   local problems = {}
   local function add(key, problem)
     if problem then
-      problems[("%s/%s/%s"):format(key, kind.queue, kind.name)] = problem
+      problems[("%s/%s/%s"):format(key, status.queue, status.name)] = problem
     end
   end
-  add("stranded", check_stranded(kind))
-  if kind.record.is_removed then
+  add("stranded", check_stranded(status))
+  if status.record.is_removed then
     return problems
   end
-  add("overdue", check_overdue(kind))
-  add("failed", check_failed_tasks(kind))
-  add("evicted", check_evicted_tasks(kind))
-  add("keys", check_evicted_key(kind))
-  add("full", check_full(kind))
-  add("node", check_failing_nodes(kind))
+  add("overdue", check_overdue(status))
+  add("failed", check_failed_tasks(status))
+  add("evicted", check_evicted_tasks(status))
+  add("keys", check_evicted_key(status))
+  add("full", check_full(status))
+  add("node", check_failing_nodes(status))
   return problems
 end
 
