@@ -98,7 +98,7 @@ local SUBMIT_OPTIONS = {
 ---@field monitor queue.Monitor?
 ---@field output queue.OutputArchive?
 ---@field parent table? In the result of on_behalf_of(), the attempt for which it acts.
----@field accept_ms integer? Time at which the trial of a deployment stops waiting for the queue.
+---@field trial_until_ms integer? Time at which the trial of a deployment stops waiting for the queue.
 local Queue = {}
 Queue.__index = Queue
 Queue.__name = "queue"
@@ -136,13 +136,32 @@ end
 -- queue to start, because a submission must work as soon as the deployment has succeeded.
 ---@param self queue.Queue
 local function delay_acceptance(self)
-  local has_worker_record = self.executor.version ~= nil -- The executor has reached the state machine.
-  if self.kinds.published.is_set and has_worker_record then
+  if self.kinds.published.is_set and self.executor:has_started() then
     return nil
   end
-  self.accept_ms = self.accept_ms or core.now_ms() + START_MS
-  if core.now_ms() < self.accept_ms then
+  self.trial_until_ms = self.trial_until_ms or core.now_ms() + START_MS
+  if core.now_ms() < self.trial_until_ms then
     return ("the queue %s is starting"):format(self.name)
+  end
+end
+
+-- Notifies the parts of the queue whenever the set of the nodes that can take runs may have changed.
+---@param self queue.Queue
+local function watch_nodes(self)
+  local function on_nodes_changed()
+    self.executor:notify()
+    self.monitor:notify()
+    self.kinds:recheck()
+  end
+  nodes.watch(on_nodes_changed)
+  for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
+    core.observe(event, on_nodes_changed, { name = self.topic })
+  end
+  for _, event in ipairs { "node_online", "node_offline" } do
+    core.observe(event, function(ev)
+      self.executor.placement:set_offline(ev.id, event == "node_offline")
+      on_nodes_changed()
+    end, { name = self.topic, replay = true })
   end
 end
 
@@ -156,24 +175,10 @@ local function start(self)
   self.output = output.start(self)
   self.executor = Executor.new(self)
   self.monitor = Monitor.new(self)
-  local function on_nodes_changed()
-    self.executor:notify()
-    self.monitor:notify()
-    self.kinds:recheck()
-  end
   health.on_trial_end(function()
     return delay_acceptance(self)
   end)
-  nodes.watch(on_nodes_changed)
-  for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
-    core.observe(event, on_nodes_changed, { name = self.topic })
-  end
-  for _, event in ipairs { "node_online", "node_offline" } do
-    core.observe(event, function(ev)
-      self.executor.placement:set_offline(ev.id, event == "node_offline")
-      on_nodes_changed()
-    end, { name = self.topic, replay = true })
-  end
+  watch_nodes(self)
   self:watch(function(name)
     self.monitor:notify(name)
   end)
@@ -216,13 +221,8 @@ local function read_definition(kind, definition)
   return definition
 end
 
--- Takes a name and a definition, or a table of definitions by name, in which false removes a kind.
--- The kinds take effect together, because a kind that is missing for a moment would count as removed.
-function Queue:define(kinds, definition)
-  if type(kinds) ~= "table" then
-    kinds = { [kinds or ""] = definition or false }
-  end
-  -- All definitions are validated first, so that an invalid one leaves the queue unchanged.
+-- Applies read_definition() to a table of definitions by name. An entry that is false stays false.
+local function read_definitions(kinds)
   local definitions = {}
   for kind, given in pairs(kinds) do
     check_name("kind", kind, KIND_BYTES_MAX)
@@ -233,8 +233,19 @@ function Queue:define(kinds, definition)
     end
     core.reset_budget()
   end
+  return definitions
+end
+
+-- Takes a name and a definition, or a table of definitions by name, in which false removes a kind.
+-- The kinds take effect together, because a kind that is missing for a moment would count as removed.
+function Queue:define(kinds, definition)
+  if type(kinds) ~= "table" then
+    kinds = { [kinds or ""] = definition or false }
+  end
+  -- All definitions are validated first, so that an invalid one leaves the queue unchanged.
+  local definitions = read_definitions(kinds)
   start(self)
-  self.accept_ms = nil -- The new kinds have yet to be replicated, so a trial waits again.
+  self.trial_until_ms = nil -- The new kinds have yet to be replicated, so a trial waits again.
   for kind, validated in pairs(definitions) do
     self.kinds:define(kind, validated or nil)
   end
@@ -243,21 +254,22 @@ end
 
 -- ---- submitting ----------------------------------------------------------------------------------
 
--- `holder` is the option `fence` of mk.raft.propose.
+-- Proposes a command, which is fenced as with the option `fence` of mk.raft.propose.
 ---@param self queue.Queue
-local function propose_fenced(self, command, args, holder)
-  return fence.propose({ fence = holder }, function(resolved)
+local function propose_fenced(self, command, args, fence_option)
+  return fence.propose({ fence = fence_option }, function(resolved)
     return self.store:propose(command, args, resolved)
   end)
 end
 
 -- Proposes a submission. If the app has just started, or has yet to reach the leader, the state machine may
--- not know the kind. The submission is then repeated with the kind's policy, for up to START_MS.
+-- not know the kind. The submission is then repeated for up to START_MS, with the kind's policy added to
+-- `request`.
 ---@param self queue.Queue
-local function propose_submission(self, kind, request, holder)
+local function propose_submission(self, kind, request, fence_option)
   local until_ms = core.now_ms() + START_MS
-  local reply, err = propose_fenced(self, "submit", request, holder)
-  local definition
+  local reply, err = propose_fenced(self, "submit", request, fence_option)
+  local definition -- nil if this task cannot supply the policy
   if not core.runs_as_user() then
     definition = self.kinds.definitions[kind]
   end
@@ -270,7 +282,7 @@ local function propose_submission(self, kind, request, holder)
       task.sleep(Store.RETRY_MS)
     end
     request.policy = definition.policy
-    reply, err = propose_fenced(self, "submit", request, holder)
+    reply, err = propose_fenced(self, "submit", request, fence_option)
   end
   return reply, err
 end
@@ -279,7 +291,7 @@ end
 function Queue:submit(kind, args, opts)
   names.check_options(opts, SUBMIT_OPTIONS, 2)
   local request = copy(opts)
-  local holder = request.fence
+  local fence_option = request.fence
   request.fence = nil -- The fence applies to the proposal, and is not an argument of the command.
   request.kind = kind
   request.args = args
@@ -291,7 +303,7 @@ function Queue:submit(kind, args, opts)
   if conflict then
     core.usage_error(conflict)
   end
-  local reply, err = propose_submission(self, kind, request, holder)
+  local reply, err = propose_submission(self, kind, request, fence_option)
   if not reply then
     return nil, err
   end
@@ -334,10 +346,12 @@ local function find_run(self, args)
   return run
 end
 
+-- Returns a run, nil if it is unknown, or nil and an error.
 function Queue:get(id)
   return find_run(self, identify(id))
 end
 
+-- Like get(), for the run of a kind that has this key.
 function Queue:find(kind, key)
   return find_run(self, { kind = kind, key = key })
 end
@@ -369,6 +383,7 @@ function Queue:wait(id, ms)
   return run
 end
 
+-- Cancels a run. Returns true, or nil and an error.
 function Queue:cancel(id)
   local reply, err = request_run(self, Store.propose, "cancel", identify(id))
   if not reply then
@@ -377,6 +392,7 @@ function Queue:cancel(id)
   return true, nil
 end
 
+-- Queues a run again. Returns true, or nil and an error.
 function Queue:retry(id)
   local args = identify(id)
   args.parent = self.parent
@@ -389,6 +405,7 @@ end
 
 -- ---- schedulers; see mk.unstable.queue -----------------------------------------------------------
 
+-- Replaces all hooks; see HOOKS. An omitted hook returns to its default.
 function Queue:set_hooks(hooks)
   self.hooks = validate("queue " .. self.name, hooks, HOOKS)
 end

@@ -47,7 +47,7 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input, is_kind_new }.
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
----@field success table? The ending of a function that has returned, which holds only if its task succeeds.
+---@field pending_success table? The ending of a function that has returned, if its task succeeds too.
 ---@field result table? The argument for the state machine.
 local Attempt = {}
 Attempt.__index = Attempt
@@ -76,10 +76,16 @@ function Attempt.new(executor, claim, run)
   }, Attempt)
 end
 
+-- Returns the name of the run for messages, such as "task 17".
+---@param self queue.Attempt
+local function describe_run(self)
+  return self.executor.queue.hooks.describe(self.run)
+end
+
 -- Returns the text of an error in a form that may be replicated.
 ---@param self queue.Attempt
 local function describe_error(self, err)
-  local text = core.public_error(self.executor.queue.hooks.describe(self.run), err)
+  local text = core.public_error(describe_run(self), err)
   if #text <= ERROR_BYTES_MAX then
     return text
   end
@@ -136,7 +142,7 @@ local function encode_result(result)
 end
 
 -- Calls the function of the kind. If it returns an error, returns the ending and that error. Otherwise,
--- returns nothing and leaves the ending in `success`, for confirm_success().
+-- returns nothing and leaves the ending in `pending_success`, for confirm_success().
 ---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
@@ -154,13 +160,13 @@ local function call_function(self, input)
     result, err = nil, tostring(result)
   end
   if not result and err then
-    core.observe_failure(self.executor.queue.hooks.describe(run), err)
+    core.observe_failure(describe_run(self), err)
     return { outcome = "failed", error = describe_error(self, err) }, err
   end
   -- A function that finishes despite a planned stop can still succeed. Any other ending stands.
   if not self.ending or self.ending.is_planned then
     core.join_work() -- The tasks of the function may still add to its result.
-    self.success = encode_result(result)
+    self.pending_success = encode_result(result)
   end
 end
 
@@ -256,7 +262,7 @@ end
 -- Returns nil and an error after a failure, so that the task cancels its children.
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
-  local where = self.executor.queue.hooks.describe(self.run)
+  local where = describe_run(self)
   local ok, result, err = callback.call_observed(where, fn, self, ...)
   if not ok or err then
     core.check() -- Raises an error if this task was canceled.
@@ -281,7 +287,7 @@ local function run_with_cleanup(self, input)
   if not lease then
     return
   end
-  lease.description = self.executor.queue.hooks.describe(self.run)
+  lease.description = describe_run(self)
   lease:run(function()
     self.lease = lease
     self.cleaned = task.event()
@@ -293,6 +299,21 @@ local function run_with_cleanup(self, input)
   end)
 end
 
+-- Returns the input of the run, with its `args` and `argv`, or nil after a transient error. Raises a
+-- permanent error.
+---@param self queue.Attempt
+local function fetch_input(self)
+  if not self.run.has_input then
+    return {}
+  end
+  local store = self.executor.store
+  local input, err = store:peek("input", { id = self.run.id })
+  if err and store.is_permanent(err) then
+    error("cannot read the arguments: " .. err, 0)
+  end
+  return input
+end
+
 -- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
 ---@param self queue.Attempt
 local function run_work(self)
@@ -300,15 +321,7 @@ local function run_work(self)
   if hooks.before_attempt then
     hooks.before_attempt(self.run)
   end
-  local store = self.executor.store
-  local input = {}
-  local err
-  if self.run.has_input then
-    input, err = store:peek("input", { id = self.run.id })
-  end
-  if err and store.is_permanent(err) then
-    error("cannot read the arguments: " .. err, 0)
-  end
+  local input = fetch_input(self)
   if not input or not may_start(self) then
     return nil
   end
@@ -325,28 +338,36 @@ local function run_work(self)
   return run_program(self, input)
 end
 
--- A function that has returned has succeeded only if its tasks and deferred functions have too. A stop that
--- arrives too late to interrupt any of them does not count.
+-- Makes `pending_success` the ending if the tasks and deferred functions of the work have succeeded too. That
+-- overrides a stop that arrived too late to interrupt any of them.
 ---@param self queue.Attempt
 local function confirm_success(self)
-  local outcome = self.success and core.outcome(self.work)
+  if not self.pending_success then
+    return
+  end
+  local outcome = core.outcome(self.work)
   -- A task has "lingered" if it was killed only because its leftover programs did not stop in time.
   if outcome == "returned" or outcome == "lingered" then
-    self.ending = self.success
+    self.ending = self.pending_success
   end
 end
 
--- Waits for the work, and enforces the time limit.
+-- Returns what is left of the time limit, which counts only from the start of the program or function.
+---@param self queue.Attempt
+local function time_left_ms(self, timeout_ms)
+  if not self.started_ms or self.is_spawning then
+    return timeout_ms
+  end
+  return self.started_ms + timeout_ms - core.now_ms()
+end
+
+-- Waits for the work, and enforces the time limit. Sets the ending if the outcome of the task decides it.
 ---@param self queue.Attempt
 local function wait_for_work(self)
   local timeout_ms = self.run.timeout_ms or self.definition.timeout_ms
   local _, err = self.work:join(timeout_ms)
-  -- The limit counts from the start of the program or function, so some of it may be left.
   while not self.work:is_done() do
-    local left_ms = timeout_ms
-    if self.started_ms and not self.is_spawning then
-      left_ms = self.started_ms + timeout_ms - core.now_ms()
-    end
+    local left_ms = time_left_ms(self, timeout_ms)
     if left_ms <= 0 then
       local text = ("exceeded the time limit of %d ms"):format(timeout_ms)
       self:stop { outcome = "timeout", error = core.explain_timeout(self.work, text) }

@@ -60,15 +60,15 @@ local STOPPED = { outcome = "interrupted" } -- The state machine has requested t
 ---@field sessions table<string, queue.Session> Sessions by their encoded terms.
 ---@field claiming table<queue.Session, true> Sessions whose leases are named in an unanswered claim.
 ---@field version integer? Version of this node's worker record after its last exchange.
----@field void integer? The `version` of an unanswered claim, which the next exchange voids.
----@field offered integer? Number of slots in this node's worker record.
+---@field unanswered_version integer? The `version` of an unanswered claim, which the next exchange voids.
+---@field offered_slots integer? Number of slots in this node's worker record.
 ---@field batch_max integer Current limit on the results and claims of a command.
 ---@field prefers_remote boolean? Whether an exchange without claims asks the leader for the reply.
----@field search_ms integer Time before which the executor does not search for runs.
+---@field next_search_ms integer Time before which the executor does not search for runs.
 ---@field starved_ms number Time at which an attempt was last starved.
 ---@field starved_since_ms integer? Time since which attempts have been starved and no program has started.
 ---@field stop_ms integer Longest time that an attempt may need to stop.
----@field shutdown_ms integer? Time limit of the shutdown hook.
+---@field shutdown_timeout_ms integer? Time limit of the shutdown hook.
 ---@field path string File for the results that a shutdown could not deliver.
 ---@field has_file boolean? Whether that file has been loaded and must still be removed.
 ---@field is_closed boolean?
@@ -91,7 +91,7 @@ function Executor.new(queue)
     claiming = {},
     batch_max = BATCH_MAX,
     starved_ms = -math.huge,
-    search_ms = 0,
+    next_search_ms = 0,
     stop_ms = 0,
     path = ("queues/%s.results"):format(core.hex.encode(queue.name)),
   }, Executor)
@@ -99,8 +99,18 @@ end
 
 --- Must be called after a local change that can affect which runs this node claims.
 function Executor:notify()
-  self.search_ms = 0
+  self.next_search_ms = 0
   self.wake:set()
+end
+
+--- Returns true once the first exchange has succeeded, which gives this node a worker record.
+function Executor:has_started()
+  return self.version ~= nil
+end
+
+--- Returns true if a result has yet to be delivered, or an unanswered claim has yet to be voided.
+function Executor:has_pending_report()
+  return self.results[1] ~= nil or self.unanswered_version ~= nil
 end
 
 --- Returns true if this node's settings permit the runs of a class, which is { kind, placement }.
@@ -151,6 +161,13 @@ local function count_offered_slots(self)
   return self.queue.options.slots
 end
 
+-- Returns the number of runs that one command may claim. It is negative if the node runs more attempts than
+-- it now offers slots.
+---@param self queue.Executor
+local function count_claimable(self, slots)
+  return math.min(slots - self.load, self.batch_max)
+end
+
 -- ---- results -------------------------------------------------------------------------------------
 
 --- Frees the slot of an attempt that has ended, and queues its result for delivery.
@@ -182,10 +199,19 @@ local function collect_results(self)
   return batch
 end
 
--- Removes a delivered batch from `results`. Some of it may be gone already, because flush() can deliver the
--- same results while an exchange is in progress.
+-- Marks a run as done and passes it on as a notice. The state machine returns no notice for a success.
 ---@param self queue.Executor
-local function forget_results(self, batch)
+local function announce_success(self, run, result)
+  run.state = "done"
+  run.outcome = "ok"
+  run.code = result.code
+  self.store.on_notice(run)
+end
+
+-- Removes a delivered batch from `results` and from the sessions, and announces its successes. Some of it may
+-- be gone already, because flush() can deliver the same results while an exchange is in progress.
+---@param self queue.Executor
+local function complete_delivery(self, batch)
   for _, result in ipairs(batch) do
     local attempt = self.results[1]
     if attempt and attempt.result == result then
@@ -194,12 +220,8 @@ local function forget_results(self, batch)
       if attempt.session then
         attempt.session:remove(attempt)
       end
-      -- The state machine returns no notice for a success, so the executor creates it.
       if result.outcome == "ok" then
-        attempt.run.state = "done"
-        attempt.run.outcome = "ok"
-        attempt.run.code = result.code
-        self.store.on_notice(attempt.run)
+        announce_success(self, attempt.run, result)
       end
     end
   end
@@ -236,14 +258,14 @@ function Executor:flush()
     if not self.store:propose("report", { results = batch }, opts) then
       return
     end
-    forget_results(self, batch)
+    complete_delivery(self, batch)
   end
 end
 
 -- Returns true if no attempt is running and the cluster has nothing more to learn from this node.
 ---@param self queue.Executor
 local function is_settled(self)
-  return self.load == 0 and not self.results[1] and not self.void
+  return self.load == 0 and not self:has_pending_report()
 end
 
 -- Writes the undelivered results to a file. The last nodes to shut down have no quorum, so they deliver their
@@ -254,7 +276,7 @@ local function save_results(self)
   if is_settled(self) then
     return
   end
-  local saved = { void = self.void, results = {} }
+  local saved = { void = self.unanswered_version, results = {} }
   for i, attempt in ipairs(self.results) do
     saved.results[i] = { run = attempt.run, result = attempt.result }
   end
@@ -273,7 +295,7 @@ local function load_results(self)
   local saved = data and core.msgpack.decode(data)
   if type(saved) == "table" and type(saved.results) == "table" then
     self.results = saved.results
-    self.void = saved.void
+    self.unanswered_version = saved.void
     self.has_file = true
   end
 end
@@ -317,10 +339,10 @@ local function update_shutdown_hook(self)
     + Session.REPORT_MS
     + DELIVER_MS
     + SAVE_MS
-  if timeout_ms == self.shutdown_ms or self.is_closed then
+  if timeout_ms == self.shutdown_timeout_ms or self.is_closed then
     return
   end
-  self.shutdown_ms = timeout_ms
+  self.shutdown_timeout_ms = timeout_ms
   core.on("shutdown", function()
     shut_down(self)
   end, { name = self.queue.name, timeout_ms = timeout_ms })
@@ -430,13 +452,13 @@ local function search(self, page, slots)
   self.placement:begin(page.workers)
   -- Attempts may have ended during the query. The free slots are counted again, so that the command that
   -- delivers their results also refills their slots.
-  local free = math.min(slots - self.load, self.batch_max)
+  local free = count_claimable(self, slots)
   if free <= 0 then
     return {}
   end
   local claims, examined = choose_claims(self, page, free)
   if not claims[1] then
-    self.search_ms = core.now_ms() + examined // CLASSES_PER_MS
+    self.next_search_ms = core.now_ms() + examined // CLASSES_PER_MS
   end
   if examined == 0 then
     return claims -- No run is ready.
@@ -448,12 +470,12 @@ end
 -- and, if the queue must be read again even without a change, the delay until then.
 ---@param self queue.Executor
 local function poll(self, slots)
-  local pause_ms = self.search_ms - core.now_ms()
+  local pause_ms = self.next_search_ms - core.now_ms()
   -- The number of classes to read. During a pause of the search, it is 0, but requests to stop attempts
   -- are still read.
   local limit = 0
   if pause_ms <= 0 then
-    limit = math.max(0, math.min(slots - self.load, self.batch_max)) + SPARE_CLASSES
+    limit = math.max(0, count_claimable(self, slots)) + SPARE_CLASSES
   end
   local page = self.store:peek("poll", { node = me, limit = limit })
   if not page then
@@ -465,10 +487,10 @@ local function poll(self, slots)
   -- The node claims nothing until its last exchange is answered and visible in its own copy of the state. It
   -- may be unable to apply the log, and would then not learn what it has claimed.
   local own = page.workers[me]
-  if not own or own.version < self.version or self.void then
+  if not own or own.version < self.version or self.unanswered_version then
     return {}
   end
-  self.offered = own.slots -- A delayed request of an earlier process can have changed it.
+  self.offered_slots = own.slots -- A delayed request of an earlier process can have changed it.
   if pause_ms > 0 then
     return {}, pause_ms
   end
@@ -485,7 +507,7 @@ local function accept_reply(self, reply, claims)
   end
   -- Nothing yields from here on, so a drain or shutdown sees either the open request or its attempts.
   self.version = reply.version
-  self.void = nil
+  self.unanswered_version = nil
   for _, attempt in ipairs(attempts) do
     self.attempts[attempt.number] = attempt
     self.load = self.load + 1
@@ -493,26 +515,45 @@ local function accept_reply(self, reply, claims)
   end
 end
 
+-- Records that the claims await a reply. Returns them as the argument `wanted` of an exchange.
+---@param self queue.Executor
+local function open_claims(self, claims)
+  local wanted = {}
+  self.unanswered_version = self.version
+  for i, claim in ipairs(claims) do
+    wanted[i] = { class = claim.class.key, count = claim.count, lease = claim.session.lease.id }
+    self.claiming[claim.session] = true
+  end
+  return wanted
+end
+
+-- Empties `claiming`, and wakes its sessions so that the idle ones can end.
+---@param self queue.Executor
+local function release_claiming_sessions(self)
+  for _, session in pairs(self.sessions) do
+    if self.claiming[session] then
+      session.wake:set()
+      self.claiming[session] = nil
+    end
+  end
+end
+
 -- Publishes the number of slots, delivers a batch of results, and starts the runs that the claims obtain.
 -- Returns true, or nil and an error.
 ---@param self queue.Executor
 local function exchange(self, slots, claims, opts)
-  local args = { node = me, slots = slots, results = collect_results(self), void = self.void }
-  if claims[1] then
-    args.wanted = {}
+  local args =
+    { node = me, slots = slots, results = collect_results(self), void = self.unanswered_version }
+  local has_claims = claims[1] ~= nil
+  if has_claims then
     args.version = self.version
-    self.void = self.version -- until the reply arrives
-  end
-  for i, claim in ipairs(claims) do
-    args.wanted[i] =
-      { class = claim.class.key, count = claim.count, lease = claim.session.lease.id }
-    self.claiming[claim.session] = true
+    args.wanted = open_claims(self, claims)
   end
   -- A node normally gets the reply by applying its own command. With a full or hung disk it cannot, so
   -- it would keep the leases of its finished runs forever. After each failure, the executor therefore
   -- switches between that way and asking the leader for the reply. A claim always takes the normal way,
   -- so its success shows that this way works again.
-  local is_remote = self.prefers_remote and not claims[1]
+  local is_remote = self.prefers_remote and not has_claims
   local reply, err = self.store:propose("exchange", args, opts, is_remote)
   if not reply then
     self.prefers_remote = not self.prefers_remote
@@ -521,21 +562,29 @@ local function exchange(self, slots, claims, opts)
     end
     return nil, err
   end
-  if claims[1] then
+  if has_claims then
     self.prefers_remote = false
   end
-  self.offered = slots
+  self.offered_slots = slots
   self.batch_max = math.min(self.batch_max + 1, BATCH_MAX) -- Gradually undoes shrink_batch().
   accept_reply(self, reply, claims)
   -- The sessions may end only now. If a lease ended before the reply, its claimed runs would count as lost.
-  for _, session in pairs(self.sessions) do
-    if self.claiming[session] then
-      session.wake:set()
-      self.claiming[session] = nil
+  release_claiming_sessions(self)
+  complete_delivery(self, args.results)
+  return true
+end
+
+-- Returns the claims that can be sent now. A new session has no lease yet, and the executor may have closed
+-- while poll() was waiting.
+---@param self queue.Executor
+local function select_valid_claims(self, claims)
+  local valid = {}
+  for _, claim in ipairs(claims) do
+    if claim.session:is_valid() and is_open(self) then
+      valid[#valid + 1] = claim
     end
   end
-  forget_results(self, args.results)
-  return true
+  return valid
 end
 
 -- Sends an exchange if there is anything to claim or report. Returns the delay until the next step, if any.
@@ -545,21 +594,15 @@ local function step(self)
     return DEFER_MS -- The queue does not exist yet.
   end
   local slots = count_offered_slots(self)
-  local ready = {}
   local claims = {}
   local wait_ms
-  if self.version then
+  if self:has_started() then
     claims, wait_ms = poll(self, slots)
   end
-  -- A new session has no lease yet, and the executor may have closed while poll() was waiting.
-  for _, claim in ipairs(claims) do
-    if claim.session:is_valid() and is_open(self) then
-      ready[#ready + 1] = claim
-    end
-  end
-  local has_news = self.results[1] or self.void or self.offered ~= slots
-  if ready[1] or has_news then
-    assert(exchange(self, slots, ready))
+  claims = select_valid_claims(self, claims)
+  local has_news = self:has_pending_report() or self.offered_slots ~= slots
+  if claims[1] or has_news then
+    assert(exchange(self, slots, claims))
     self.wake:set() -- There may be more to deliver or claim than one command holds.
     return nil
   end
@@ -593,7 +636,7 @@ function Executor:run()
   })
   -- If only the app stops, a last exchange withdraws this node's slots.
   core.defer(function()
-    if self.has_ended or not self.version then
+    if self.has_ended or not self:has_started() then
       return
     end
     -- Offer no slots and make no claims.

@@ -12,15 +12,14 @@ local kv = require "moonkeeper.api.kv"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local Placement = require "moonkeeper.queue.placement"
+local refusals = require "moonkeeper.queue.refusals"
 local streaks = require "moonkeeper.queue.streaks"
 local task = require "moonkeeper.api.task"
 
 local INTERVAL_MS = 30000 -- interval for examining all kinds
 local SURVEY_MS = 1000 -- minimum interval between surveys
-local CALL_MS = 1000 -- time limit for asking another node
-local CLASSES_PER_CALL = 200
 local FAILING_MS = 3600000 -- time for which a failing node is reported after its last failure
-local STARVED_MS = 10000 -- time for which starvation is reported after it last occurred
+local STARVED_REPORT_MS = 10000 -- time for which starvation is reported after it last occurred
 local STARVED_ERROR_MS = 60000 -- duration from which starvation is an error
 local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 
@@ -54,73 +53,10 @@ Monitor.__index = Monitor
 
 -- ---- runs that no node accepts -------------------------------------------------------------------
 
--- Returns the classes that this node does not accept. A stale node, such as one with a hung disk, refuses all
--- of them, because it does not see new runs although it is online.
-local function list_refused(queue, classes)
-  local refused = core.array {}
-  if not classes[1] then
-    return refused
-  end
-  local status = health.status()
-  local is_stale = status and status.is_stale
-  for _, class in ipairs(classes) do
-    if is_stale or not queue.executor:accepts(class) then
-      refused[#refused + 1] = class
-    end
-  end
-  return refused
-end
-
--- Returns the classes that another node does not accept. A node that does not reply accepts none.
-local function fetch_refused(queue, node, classes)
-  local refused = {}
-  for first = 1, #classes, CLASSES_PER_CALL do
-    local batch = table.move(classes, first, first + CLASSES_PER_CALL - 1, 1, {})
-    local reply = cluster.call(node, queue.topic, batch, CALL_MS) or batch
-    table.move(reply, 1, #reply, #refused + 1, refused)
-  end
-  return refused
-end
-
--- Returns the classes that all nodes refuse.
--- Only a node itself knows whether it runs the app and has a kind in its settings, so the nodes are asked.
-local function find_stranded(queue, classes)
-  classes = list_refused(queue, classes)
-  for _, member in ipairs(cluster.members()) do
-    -- A draining member is not asked, because it may not have seen its own drain yet.
-    if member.online and not member.is_self and not nodes.is_draining(member.id) then
-      classes = fetch_refused(queue, member.id, classes)
-    end
-  end
-  return classes
-end
-
-local function list_ready(queue)
-  local classes = {}
-  for page in queue.store:pages("poll", { limit = CLASSES_PER_CALL, all = true }) do
-    for _, class in ipairs(page.classes) do
-      classes[#classes + 1] = {
-        kind = class.kind,
-        placement = class.placement,
-        count = class.count,
-        waits_for = class.waits_for,
-      }
-    end
-  end
-  return classes
-end
-
--- Updates `stranded` and `waits_for`, and schedules the examination of the kinds whose problems may have
--- changed with time. Returns 0 if another survey must follow, or nil if it can wait for a change.
+-- Schedules the examination of the kinds that the previous survey has listed, whose problems may have ended,
+-- and of those that have reached their deadline.
 ---@param self queue.Monitor
-local function survey(self)
-  local ready = list_ready(self.queue)
-  local stranded = {}
-  for _, class in ipairs(find_stranded(self.queue, ready)) do
-    stranded[class.kind] = (stranded[class.kind] or 0) + class.count
-  end
-  -- A problem can begin for a kind that has ready runs or has reached its deadline. It can end for a kind
-  -- that the previous survey has listed.
+local function notify_previous_and_due(self)
   for name in pairs(self.stranded) do
     self:notify(name)
   end
@@ -132,10 +68,22 @@ local function survey(self)
   for name in pairs(self.waits_for) do
     self:notify(name)
   end
+end
+
+-- Updates `stranded` and `waits_for`, and schedules the examination of the kinds whose problems may have
+-- changed with time. Returns 0 if another survey must follow, or nil if it can wait for a change.
+---@param self queue.Monitor
+local function survey(self)
+  local ready = refusals.list_ready(self.queue)
+  local stranded = {}
+  for _, class in ipairs(refusals.find_stranded(self.queue, ready)) do
+    stranded[class.kind] = (stranded[class.kind] or 0) + class.count
+  end
+  notify_previous_and_due(self)
   self.waits_for = {}
   for _, class in ipairs(ready) do
     self.waits_for[class.kind] = class.waits_for
-    self:notify(class.kind)
+    self:notify(class.kind) -- A problem can begin for any kind that has ready runs.
   end
   self.stranded = stranded
   task.sleep(SURVEY_MS)
@@ -159,7 +107,7 @@ local function list_failing(record, members)
   return failing
 end
 
--- `thresholds` is the field `full` of queue.Kinds, as in the next function.
+---@param thresholds { percent: number, queued: integer } The field `full` of queue.Kinds.
 local function is_quota_low(quota, thresholds)
   return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
 end
@@ -307,11 +255,29 @@ local function examine_kind(self, name, members, quota)
   return queue.hooks.examine(status)
 end
 
+-- Returns all problems of a kind by key: those from examine_kind(), and those that any queue can have.
+---@param self queue.Monitor
+local function find_problems(self, name, members, quota)
+  local queue = self.queue
+  local problems = examine_kind(self, name, members, quota)
+  if not problems then
+    problems = { [name] = check_published(queue, name) }
+  end
+  problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
+  -- The problems so far come from the replicated state, which is out of date on a node that does not apply
+  -- the log; see api/health.lua. A missing secret is a local fact, so it is added afterward.
+  for _, problem in pairs(problems) do
+    problem.is_inferred = true
+  end
+  problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
+  return problems
+end
+
 -- When the quota is nearly used up, the state machine deletes finished runs. It sees the quota only during a
 -- command, so an empty one is sent in case the queue is idle.
 local function request_eviction(queue, quota)
-  local full = queue.kinds.full
-  if not full or not is_quota_low(quota, full) then
+  local thresholds = queue.kinds.full
+  if not thresholds or not is_quota_low(quota, thresholds) then
     return
   end
   task.spawn(function()
@@ -336,29 +302,15 @@ local function examine_changed(self, quota)
     request_eviction(queue, quota)
   end
   for name in pairs(changed) do
-    local problems = examine_kind(self, name, members, quota)
-    if not problems then
-      problems = { [name] = check_published(queue, name) }
-    end
-    problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
-    -- The problems so far come from the replicated state, which is out of date on a node that does not apply
-    -- the log; see api/health.lua. A missing secret is a local fact, so it is added afterward.
-    for _, problem in pairs(problems) do
-      problem.is_inferred = true
-    end
-    problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
+    local problems = find_problems(self, name, members, quota)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
   end
 end
 
--- Returns a problem if this node has recently been starved. That only delays runs, so it is a warning unless
--- no program has started for a long time. Otherwise, ends the executor's period of starvation.
-local function check_processes(executor)
-  if core.now_ms() - executor.starved_ms >= STARVED_MS then
-    executor:end_starvation()
-    return nil
-  end
+-- Returns the problem of a node that has recently been starved. That only delays runs, so it is a warning
+-- unless no program has started for a long time.
+local function describe_starvation(executor)
   local since_ms = executor.starved_since_ms
   local is_stalled = since_ms and executor.starved_ms - since_ms >= STARVED_ERROR_MS
   return {
@@ -369,12 +321,12 @@ local function check_processes(executor)
   }
 end
 
--- Returns all problems of the queue by key, or nil if they cannot be determined now.
+-- Returns all problems of the queue by key, or nil if they cannot be determined now. Ends the executor's
+-- period of starvation once that is no longer reported.
 ---@param self queue.Monitor
 local function collect_problems(self)
   local queue = self.queue
   local all = {}
-  local prefix = queue.name .. "/"
   if not queue.kinds.is_synced or not core.status().leader_id then
     return nil
   end
@@ -389,7 +341,11 @@ local function collect_problems(self)
     end
   end
   all["(keys)"] = self.old_keys
-  all[prefix .. "(processes)"] = check_processes(queue.executor)
+  if core.now_ms() - queue.executor.starved_ms < STARVED_REPORT_MS then
+    all[queue.name .. "/(processes)"] = describe_starvation(queue.executor)
+  else
+    queue.executor:end_starvation()
+  end
   return all
 end
 
@@ -409,7 +365,7 @@ end
 -- Returns a sentence for each kind that needs this node. A serial kind has a schedule, so it needs a node
 -- even while it has no run.
 local function list_dependents(queue)
-  local classes = list_ready(queue)
+  local classes = refusals.list_ready(queue)
   for name, record in pairs(queue.kinds.records) do
     if record.policy.overlap and not record.pause then
       classes[#classes + 1] = { kind = name, count = 0 }
@@ -422,7 +378,7 @@ local function list_dependents(queue)
     end
   end
   local dependent_kinds = {}
-  for _, class in ipairs(find_stranded(queue, own)) do
+  for _, class in ipairs(refusals.find_stranded(queue, own)) do
     dependent_kinds[class.kind] = true
   end
   local reasons = {}
@@ -432,6 +388,18 @@ local function list_dependents(queue)
   return reasons
 end
 
+-- Makes sure that the cache `dependents` is current. If a node changes while list_dependents() waits,
+-- notify() discards the entry, and the loop starts over.
+---@param self queue.Monitor
+local function refresh_dependents(self)
+  while not self.dependents or core.now_ms() >= self.dependents.until_ms do
+    local entry = { until_ms = 0 }
+    self.dependents = entry
+    entry.reasons = list_dependents(self.queue)
+    entry.until_ms = core.now_ms() + SURVEY_MS
+  end
+end
+
 -- Returns a sentence for each reason why a drain of this node is not complete. The field `runs` of the list
 -- counts those that concern active runs, which are the only ones that `members remove` waits for.
 ---@param self queue.Monitor
@@ -439,23 +407,15 @@ local function list_drain_reasons(self)
   local queue = self.queue
   local executor = self.queue.executor
   local reasons = {}
-  if not executor.version then -- The executor has not completed its first command yet.
+  if not executor:has_started() then
     return { ("the queue %s is being read"):format(queue.name) }
   end
-  -- list_dependents() yields, so it must precede the look at the attempts. If a node changes in the meantime,
-  -- notify() discards the entry, and the loop starts over.
-  while not self.dependents or core.now_ms() >= self.dependents.until_ms do
-    local entry = { until_ms = 0 }
-    self.dependents = entry
-    entry.reasons = list_dependents(queue)
-    entry.until_ms = core.now_ms() + SURVEY_MS
-  end
+  refresh_dependents(self) -- This yields, so it must precede the look at the attempts.
   for _, attempt in pairs(executor.attempts) do
     reasons[#reasons + 1] = queue.hooks.describe(attempt.run) .. " is running"
   end
   table.sort(reasons)
-  -- `void` is set while a claim of runs is unanswered.
-  if executor.results[1] or executor.void then
+  if executor:has_pending_report() then
     reasons[#reasons + 1] = "the results of runs are being recorded"
   end
   reasons.runs = #reasons
@@ -473,9 +433,7 @@ function Monitor.new(queue)
     waits_for = {},
     deadlines = {},
   }, Monitor)
-  cluster.handle(queue.topic, function(classes)
-    return list_refused(queue, classes)
-  end)
+  refusals.serve(queue)
   self.health = health.monitor(function()
     return collect_problems(self)
   end, { interval_ms = INTERVAL_MS })

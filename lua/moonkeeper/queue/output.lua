@@ -60,14 +60,17 @@ end
 ---@field size integer
 ---@field suffix string FAILED or "".
 
----@class queue.Chunk An element of the backlog: either output or, with `retained`, a request for a sweep.
+---@class queue.Chunk An element of the backlog: either output or a request for a sweep.
 ---@field data string
 ---@field name string? Name of the attempt.
 ---@field offset integer?
 ---@field suffix string?
 ---@field is_sealed boolean? Set once the chunk is being written, after which `data` must not grow.
----@field index integer? Argument of Archive:sweep.
----@field retained table<string, true>? Argument of Archive:sweep.
+---@field sweep queue.Sweep? The request, in which case `data` is empty.
+
+---@class queue.Sweep Selects the attempts that a sweep deletes.
+---@field token_max integer? Later attempts are kept.
+---@field retained table<string, true> The hashed IDs of the runs whose attempts are kept.
 
 --- The files and the backlog of one queue.
 ---@class queue.OutputArchive
@@ -76,7 +79,7 @@ end
 ---@field parts table<string, queue.Part[]> By attempt name, its files in order.
 ---@field is_loaded boolean? Whether `parts` includes the files that existed at the start.
 ---@field used_bytes integer Total size of the files.
----@field count integer Number of files.
+---@field file_count integer
 ---@field backlog table<integer, queue.Chunk> Chunks to write, at the indexes from `first` to `last`.
 ---@field first integer
 ---@field last integer
@@ -98,14 +101,14 @@ end
 -- Returns true if the files exceed this fraction of either limit.
 function Archive:exceeds(fraction)
   return self.used_bytes > fraction * self.queue.options.output_bytes
-    or self.count > fraction * FILES_MAX
+    or self.file_count > fraction * FILES_MAX
 end
 
 function Archive:add_part(name, part)
   self.parts[name] = self.parts[name] or {}
   table.insert(self.parts[name], part)
   self.used_bytes = self.used_bytes + part.size
-  self.count = self.count + 1
+  self.file_count = self.file_count + 1
 end
 
 function Archive:remove_part(name, index)
@@ -114,7 +117,7 @@ function Archive:remove_part(name, index)
     self.parts[name] = nil
   end
   self.used_bytes = self.used_bytes - part.size
-  self.count = self.count - 1
+  self.file_count = self.file_count - 1
   retry_while_busy(core.discard_file, self:path(name, part))
 end
 
@@ -139,9 +142,9 @@ function Archive:load()
   self.is_loaded = true
 end
 
--- Frees space down to EVICTION_TARGET by deleting the oldest attempts of the largest groups. The running,
+-- Returns the names of the attempts, beginning with the oldest ones of the largest groups. The running,
 -- failed and other attempts of each kind form separate groups, so frequent ones do not displace rare ones.
-function Archive:evict()
+function Archive:list_in_eviction_order()
   local order = names.sorted_keys(self.parts)
   local group_bytes = {}
   local rank = {}
@@ -166,18 +169,24 @@ function Archive:evict()
   table.sort(order, function(a, b)
     return rank[a] > rank[b]
   end)
-  for _, name in ipairs(order) do
+  return order
+end
+
+-- Frees space down to EVICTION_TARGET.
+function Archive:evict()
+  for _, name in ipairs(self:list_in_eviction_order()) do
     while self.parts[name] and self:exceeds(EVICTION_TARGET) do
       self:remove_part(name, 1)
     end
   end
 end
 
--- Deletes the attempts up to a log index, unless the set `retained` has the hashed ID of their run.
-function Archive:sweep(index, retained)
+-- Deletes the files of the attempts whose runs no longer exist.
+---@param sweep queue.Sweep
+function Archive:sweep(sweep)
   for _, name in ipairs(names.sorted_keys(self.parts)) do
     local token, id = name:match "^(%x+)%-%x+%-(%x+)$"
-    if tonumber(token, 16) <= index and not retained[id] then
+    if tonumber(token, 16) <= sweep.token_max and not sweep.retained[id] then
       while self.parts[name] do
         self:remove_part(name, 1)
       end
@@ -185,11 +194,8 @@ function Archive:sweep(index, retained)
   end
 end
 
--- Writes a chunk and enforces the limits, or runs the sweep that it requests. Returns an error on failure.
+-- Writes a chunk and enforces the limits. Returns an error on failure.
 function Archive:save(chunk)
-  if chunk.retained then
-    return self:sweep(chunk.index, chunk.retained)
-  end
   local name = chunk.name
   local parts = self.parts[name] or {}
   local part = parts[#parts]
@@ -246,6 +252,25 @@ function Archive:enqueue(chunk, limit_bytes)
   return true
 end
 
+-- Removes the oldest chunk from the backlog, and wakes the waiting programs if there is enough room.
+function Archive:dequeue()
+  local chunk = self.backlog[self.first]
+  self.backlog[self.first] = nil
+  self.first = self.first + 1
+  self.backlog_bytes = self.backlog_bytes - #chunk.data - CHUNK_OVERHEAD_BYTES
+  if self.backlog_bytes < RESUME_BYTES then
+    self.progress:set()
+  end
+end
+
+-- Saves a chunk, or runs the sweep that it requests. Returns an error on failure.
+function Archive:process(chunk)
+  if chunk.sweep then
+    return self:sweep(chunk.sweep)
+  end
+  return self:save(chunk)
+end
+
 -- Returns an error if the disk rejects a write. Without this, a problem would last until the next output.
 function Archive:probe()
   local path = self.dir .. "/probe"
@@ -260,15 +285,15 @@ function Archive:request_sweep()
   if not next(self.purges) then
     return
   end
-  local chunk = { data = "", retained = {} }
+  local sweep = { retained = {} }
   for page in self.queue.store:pages("started", {}) do
     -- An attempt that is claimed after the first page may be missing from the list, so the sweep spares it.
-    chunk.index = chunk.index or page.version
+    sweep.token_max = sweep.token_max or page.version
     for _, id in ipairs(page.ids) do
-      chunk.retained[digest(id)] = true
+      sweep.retained[digest(id)] = true
     end
   end
-  self:enqueue(chunk, math.huge)
+  self:enqueue({ data = "", sweep = sweep }, math.huge)
   task.sleep(SWEEP_MS)
 end
 
@@ -301,15 +326,10 @@ function Archive:write_loop()
     while self.first <= self.last do
       local chunk = self.backlog[self.first]
       chunk.is_sealed = true
-      if self.is_loaded then
-        err = self:save(chunk)
+      if self.is_loaded then -- Otherwise, the chunk is lost, and `err` says why.
+        err = self:process(chunk)
       end
-      self.backlog[self.first] = nil
-      self.first = self.first + 1
-      self.backlog_bytes = self.backlog_bytes - #chunk.data - CHUNK_OVERHEAD_BYTES
-      if self.backlog_bytes < RESUME_BYTES then
-        self.progress:set()
-      end
+      self:dequeue()
     end
     self:set_problem(err and err.message)
     self.progress:set()
@@ -344,18 +364,23 @@ function Archive:read_part(name, part, offset)
   return reader:join()
 end
 
--- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
--- It searches from the oldest output to the newest: the files, the backlog, and the output that an open log
--- still holds in memory. Empty data means that there is no more output at present.
-function Archive:read(request)
+-- Has the writing task list the existing files if necessary. Returns true if it has done so in time.
+function Archive:wait_until_loaded()
   if not self.is_loaded then
     self.has_work:set()
     self.progress:wait_until(function()
       return self.is_loaded
     end, PATIENCE_MS)
-    if not self.is_loaded then
-      return nil, core.error("busy", "the disk is busy")
-    end
+  end
+  return self.is_loaded
+end
+
+-- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
+-- It searches from the oldest output to the newest: the files, the backlog, and the output that an open log
+-- still holds in memory. Empty data means that there is no more output at present.
+function Archive:read(request)
+  if not self:wait_until_loaded() then
+    return nil, core.error("busy", "the disk is busy")
   end
   local name = format_name(request)
   local offset = request.offset
@@ -401,21 +426,17 @@ end
 local Log = {}
 Log.__index = Log
 
--- Adds output to the backlog, if possible by extending the log's latest chunk. With the suffix FAILED, adds
--- the marker of a failure instead, which is a file of its own.
-function Log:append(data, suffix)
+-- Adds output to the backlog, if possible by extending the log's latest chunk.
+function Log:append(data)
   local archive = self.archive
-  local latest
-  if self.index and not suffix then
-    latest = archive.backlog[self.index]
-  end
+  local latest = self.index and archive.backlog[self.index]
   if latest and not latest.is_sealed and #latest.data + #data <= MERGE_BYTES then
     latest.data = latest.data .. data
     archive.backlog_bytes = archive.backlog_bytes + #data
   else
-    local chunk = { name = self.name, offset = self.size, data = data, suffix = suffix or "" }
+    local chunk = { name = self.name, offset = self.size, data = data, suffix = "" }
     -- A program that no longer waits for the disk must leave room for the programs that still wait.
-    local is_flooding = self.patience_ms <= 0 and not suffix
+    local is_flooding = self.patience_ms <= 0
     local limit_bytes = is_flooding and FLOOD_BYTES_MAX or BACKLOG_BYTES_MAX
     if archive:enqueue(chunk, limit_bytes) then
       self.index = archive.last
@@ -434,15 +455,22 @@ function Log:release()
   self.held = nil
 end
 
---- Adds output. May wait briefly, so that a burst loses nothing on a healthy disk.
-function Log:write(data)
+-- Waits while the backlog is full, until the log has used up its patience.
+function Log:wait_for_room()
   local archive = self.archive
-  local needs_file = not self.held or #self.held + #data > self.tail_bytes
-  while needs_file and archive.backlog_bytes >= BACKLOG_BYTES_MAX and self.patience_ms > 0 do
+  while archive.backlog_bytes >= BACKLOG_BYTES_MAX and self.patience_ms > 0 do
     local start_ms = core.now_ms()
     archive.progress:clear()
     archive.progress:wait(self.patience_ms)
     self.patience_ms = self.patience_ms - (core.now_ms() - start_ms)
+  end
+end
+
+--- Adds output. May wait briefly, so that a burst loses nothing on a healthy disk.
+function Log:write(data)
+  local needs_file = not self.held or #self.held + #data > self.tail_bytes
+  if needs_file then
+    self:wait_for_room()
   end
   if self.is_closed then
     return
@@ -450,7 +478,7 @@ function Log:write(data)
   -- With its first output, the log becomes visible to readers, and HOLD_MS begins.
   if not self.name then
     self.name = format_name(self.run)
-    archive.running[self.name] = self
+    self.archive.running[self.name] = self
     self.timer = core.start_daemon(function()
       core.sleep(HOLD_MS)
       self:release()
@@ -481,7 +509,8 @@ function Log:close(has_succeeded)
   end
   self.name = self.name or format_name(self.run)
   self:release()
-  self:append("", FAILED)
+  local marker = { name = self.name, offset = self.size, data = "", suffix = FAILED }
+  self.archive:enqueue(marker, BACKLOG_BYTES_MAX)
 end
 
 --- Returns the log of an attempt, which the caller must close.
@@ -513,7 +542,7 @@ function output.start(queue)
     progress = task.event(),
     problem_key = queue.name .. "/(output)",
     has_problem = false,
-    count = 0,
+    file_count = 0,
     purges = {},
   }, Archive)
   core.spawn_shared(self.write_loop, self)
