@@ -47,12 +47,12 @@ local UNDOCUMENTED = {
 }
 
 -- The position of the options of each function that accepts `check`.
-local CHECKABLE =
+local CHECK_OPTIONS_POSITION =
   { ["mk.exec.run"] = 2, ["mk.http.get"] = 2, ["mk.http.post"] = 2, ["mk.http.request"] = 1 }
 -- The fields of their results that are present even after a failure.
 local OUTPUT_FIELDS = { stdout = true, body = true }
 -- The position of each callback whose result is not examined for an exit code or a status.
-local CALLBACKS = {
+local UNEXAMINED_CALLBACK_POSITION = {
   ["mk.on"] = 2,
   ["mk.timer.after"] = 2,
   ["mk.timer.every"] = 2,
@@ -149,7 +149,8 @@ local function index_module(value, name, at)
     return value.part[name]
   end)
   if not ok then
-    return report_mistake(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+    report_mistake(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+    return nil
   end
   local path = value.path .. "." .. name
   if path == "mk.saved" or path == "mk.null" then
@@ -273,7 +274,8 @@ function rules.operate(operator, left, right)
   if not is_strict then
     return nil
   elseif operator == "#" then
-    return rules.read(left)
+    rules.read(left)
+    return nil
   end
   mark_checked(left)
   mark_checked(right or {})
@@ -298,6 +300,20 @@ local function lacks_check(options)
   return not assigned.fields.check
 end
 
+-- Returns the part of a variable's value that the check on a node may use.
+local function restrict_for_node(value)
+  -- An alias of pcall is followed, because it only prevents reports.
+  if is_protected_call(value) then
+    return value
+  end
+  -- Otherwise, only the variable that receives the module is followed. It loses the mark is_require, so an
+  -- alias of it is unknown.
+  if value.is_require then
+    return { path = value.path, part = value.part }
+  end
+  return {}
+end
+
 -- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value, variable)
   -- `get` marks a result of mk.kv.get (see lint/defaults.lua), whose error the second variable receives.
@@ -318,16 +334,10 @@ function rules.bind(value, variable)
   value.unchecked = nil
   value.call = nil
   value.defaulted = nil
-  -- Even a node follows an alias of pcall, because it only prevents reports.
-  if is_strict or is_protected_call(value) then
+  if is_strict then
     return value
   end
-  -- A node follows only the variable that receives the module. That variable loses the mark is_require, so
-  -- an alias of it is unknown.
-  if value.is_require then
-    return { path = value.path, part = value.part }
-  end
-  return {}
+  return restrict_for_node(value)
 end
 
 -- Returns the value of value.name or, for a method, of value:name.
@@ -388,7 +398,7 @@ end
 
 -- Warns if a callback returns an outcome that the API function will not examine.
 local function discard_callback_results(callee, arguments)
-  local callback = arguments[CALLBACKS[callee.path]]
+  local callback = arguments[UNEXAMINED_CALLBACK_POSITION[callee.path]]
   if callback and callback.returns then
     for _, value in ipairs(callback.returns) do
       mark_checked(value) -- A returned error fails the callback.
@@ -409,6 +419,26 @@ local function record_usage(path, argv, at)
   end
 end
 
+-- Marks the result of a call if it can report a failure, so that warn_if_unexamined() applies to it.
+---@param call lint.Call
+local function require_examination(result, call)
+  local callee = call.callee
+  local arguments = call.arguments
+  local options_position = CHECK_OPTIONS_POSITION[callee.path]
+  if callee.path == "mk.task.map" then
+    local returns = arguments[3] and arguments[3].returns
+    -- A function that is known to return nothing cannot return an error.
+    result.map = { at = call.at, can_fail = not returns or #returns > 0 }
+    result.second = { map = result.map }
+  elseif callee.path == "mk.Task:join" and not arguments[1] then
+    result.if_ignored = IGNORED_JOIN
+  elseif CAN_END_EARLY[callee.path] then
+    result.if_ignored = IGNORED_ENDING:format(callee.path)
+  elseif options_position and lacks_check(arguments[options_position]) then
+    result.unchecked = callee.path
+  end
+end
+
 -- Returns the first result of a call, for the strict check.
 ---@param call lint.Call
 local function describe_result(call, signature)
@@ -423,18 +453,8 @@ local function describe_result(call, signature)
   result.leads_if_true = callee.path == "mk.raft.is_leader"
   if callee.path == "mk.config.get" and arguments[2] then
     result.number = arguments[2].number -- the default
-  elseif callee.path == "mk.task.map" then
-    local returns = arguments[3] and arguments[3].returns
-    -- A function that is known to return nothing cannot return an error.
-    result.map = { at = call.at, can_fail = not returns or #returns > 0 }
-    result.second = { map = result.map }
-  elseif callee.path == "mk.Task:join" and not arguments[1] then
-    result.if_ignored = IGNORED_JOIN
-  elseif CAN_END_EARLY[callee.path] then
-    result.if_ignored = IGNORED_ENDING:format(callee.path)
-  elseif CHECKABLE[callee.path] and lacks_check(arguments[CHECKABLE[callee.path]]) then
-    result.unchecked = callee.path
   end
+  require_examination(result, call)
   return result
 end
 
@@ -528,17 +548,17 @@ local function check_file(path, text)
   usage = nil -- The app should not pay for this memory.
 end
 
-local is_checked = {} -- by path
+local seen_paths = {}
 
 -- Checks the files that have appeared since the last call, if they require the module.
 local function check_new_files()
   local files = list_files()
   local paths = {}
   for path, text in pairs(files) do
-    if not is_checked[path] and text:find "require%s*%(?%s*[\"']moonkeeper[\"']" then
+    if not seen_paths[path] and text:find "require%s*%(?%s*[\"']moonkeeper[\"']" then
       paths[#paths + 1] = path
     end
-    is_checked[path] = true
+    seen_paths[path] = true
   end
   table.sort(paths)
   for _, path in ipairs(paths) do
@@ -546,10 +566,9 @@ local function check_new_files()
   end
 end
 
-check_new_files()
-if is_strict then
-  -- The modules of a local app are not known until the main chunk requires them. Loading the API now
-  -- ensures that check_file never enters a searcher.
+-- Checks each module as it is found. The modules of a local app are not known until it requires them.
+local function check_modules_on_require()
+  -- Loading the API now ensures that check_file never enters a searcher.
   require "moonkeeper"
   for i, search in ipairs(package.searchers) do
     package.searchers[i] = function(name)
@@ -560,6 +579,11 @@ if is_strict then
       return loader, data
     end
   end
+end
+
+check_new_files()
+if is_strict then
+  check_modules_on_require()
 end
 core.reset_budget()
 return main()

@@ -57,6 +57,14 @@ local NO_RUNNER = {}
 
 local calls = {}
 
+-- Returns the value if it is a lint.Function, or nil. Only a function of the file has `returns`.
+local function to_function(value)
+  if value and value.returns then
+    return value
+  end
+  return nil
+end
+
 --- Appends a call to `all`, and to the list `calls` of the enclosing function.
 ---@param scope lint.Scope
 ---@return lint.Call
@@ -70,7 +78,7 @@ function calls.add(all, scope, callee, arguments, at)
     arguments = arguments,
     at = at,
     runner = runner,
-    target = target.returns and target, -- Only a function of the file has `returns`.
+    target = to_function(target),
     loop = scope.loop,
     is_on_leader = operators.leads_if_true(scope.condition),
     is_certain = not scope.is_conditional and not scope.fn.can_return,
@@ -97,11 +105,12 @@ local function list_calls(fn)
   return fn and fn.calls or {}
 end
 
--- Returns a function that returns true only the first time that it receives the same function and flags.
+-- Returns is_new(fn, flag, other_flag), which is true only on the first call with these arguments. A search
+-- uses it to visit a function once in each of its states, even if the function is recursive.
 local function new_visits()
   local seen = {}
   return function(fn, flag, other_flag)
-    local key = ("%d %s %s"):format(fn.at, not flag, not other_flag)
+    local key = ("%d %s %s"):format(fn.at, not flag, not other_flag) -- `not` equates nil and false.
     local is_new = not seen[key]
     seen[key] = true
     return is_new
@@ -314,14 +323,6 @@ local function check_task(fn, has_waited, is_new, warn)
     check_task(call.target, has_waited, is_new, warn)
     has_waited = has_waited or can_wait(call)
   end
-end
-
--- Returns the value if it is a lint.Function, or nil.
-local function to_function(value)
-  if value and value.returns then
-    return value
-  end
-  return nil
 end
 
 --- Calls warn(at, message) for each warning about the calls of a file.

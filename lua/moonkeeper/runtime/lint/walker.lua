@@ -90,9 +90,6 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field functions table<lint.Key, integer> For each target that is assigned only once, and receives a
 --- function, the position of that function.
 
-local DEFAULT_PARAMETERS <const> = nil
-local NOT_A_METHOD <const> = false
-
 local UNKNOWN = {}
 local TRUE = { boolean = true }
 local FALSE = { boolean = false }
@@ -235,13 +232,15 @@ function Walker:find_function(key)
   return self.rules.bind(self.functions[at], CONSTANT_VARIABLE)
 end
 
--- `parameters` has the values of the parameters. By default, only the first is known, as a lint.Record.
--- `result` is the function's value, if it exists already.
-function Walker:function_body(parameters, is_method, result)
-  result = result or self.functions[self.at] or new_function(self.at)
-  parameters = parameters or { result.parameter }
+-- Returns the lint.Function. `known` has what the caller knows about it, in these optional fields:
+--   parameters  The values of the parameters. By default, only the first is known, as a lint.Record.
+--   is_method   True if the function has the implicit parameter `self`.
+--   fn          The lint.Function, if it exists already.
+function Walker:function_body(known)
+  local result = known.fn or self.functions[self.at] or new_function(self.at)
+  local parameters = known.parameters or { result.parameter }
   self.scope = { variables = {}, outer = self.scope, fn = result, condition = TRUE }
-  if is_method then
+  if known.is_method then
     self:declare { name = "self", at = self.at }
   end
   self:take() -- (
@@ -396,7 +395,7 @@ function Walker:operand(parameters)
   elseif self.kind == "{" then
     return self:table_constructor()
   elseif self:accept "function" then
-    return self:function_body(parameters)
+    return self:function_body { parameters = parameters }
   elseif self.kind == "number" then
     return { number = (self:take()) }
   end
@@ -412,6 +411,7 @@ function Walker:operate(operator, left, right)
   return self.rules.operate(operator, left, right) or UNKNOWN
 end
 
+-- `parameters` is passed on to operand().
 -- Stops at the first binary operator whose precedence is `limit` or lower. The operators .. and ^ are
 -- treated as left-associative, because no rule evaluates them.
 function Walker:expression(parameters, limit)
@@ -526,6 +526,31 @@ function Walker:declaration()
   return variables, {}
 end
 
+-- Reads the rest of a statement that begins with `local function`.
+function Walker:local_function()
+  local name, at = self:take()
+  local fn = new_function(self.at)
+  self:declare({ name = name, at = at }, fn) -- The body can refer to the function.
+  self.is_defined[at] = true
+  self:function_body { fn = fn }
+end
+
+-- Reads the rest of any other statement that begins with `local`.
+function Walker:local_variables()
+  local variables, values = self:declaration()
+  local count = #values
+  if #variables == 2 and count == 1 then
+    values[2] = values[1].second
+  end
+  for i, variable in ipairs(variables) do
+    variable.has_second = i == count and #variables > count
+    self:declare(variable, values[i])
+    if values[i] and is_function(values[i]) then
+      self.is_defined[variable.at] = true
+    end
+  end
+end
+
 -- Each function is called after its first token has been consumed.
 ---@type table<string, fun(self: lint.Walker)>
 local statements = {}
@@ -620,28 +645,14 @@ statements["function"] = function(self)
     local name = self:take()
     target = { field = name, key = target.key .. "." .. name }
   end
-  self:note_assignment(target, self:function_body(DEFAULT_PARAMETERS, is_method))
+  self:note_assignment(target, self:function_body { is_method = is_method })
 end
 
 statements["local"] = function(self)
   if self:accept "function" then
-    local name, at = self:take()
-    local fn = new_function(self.at)
-    self:declare({ name = name, at = at }, fn) -- The body can refer to the function.
-    self.is_defined[at] = true
-    return self:function_body(DEFAULT_PARAMETERS, NOT_A_METHOD, fn)
-  end
-  local variables, values = self:declaration()
-  local count = #values
-  if #variables == 2 and count == 1 then
-    values[2] = values[1].second
-  end
-  for i, variable in ipairs(variables) do
-    variable.has_second = i == count and #variables > count
-    self:declare(variable, values[i])
-    if values[i] and is_function(values[i]) then
-      self.is_defined[variable.at] = true
-    end
+    self:local_function()
+  else
+    self:local_variables()
   end
 end
 
