@@ -29,6 +29,7 @@
 -- pairs() varies, so it must iterate only over lists.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
+local tries = require "moonkeeper.test.explore.tries"
 
 -- The move "heal" ends an earlier fault at the action instead of adding one.
 local HEAL = { weights = { effect = 1, after = 2 } }
@@ -83,38 +84,17 @@ local BASIC_FAULTS = {
 }
 local WEIGHTED_PERIOD = 4 -- One in this many schedules follows the weights even while basic faults remain.
 
--- Successive tries of a move cycle through these targets and statuses.
--- The actor is the node that makes the call, and "other" is a different node.
-local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
-local HTTP_STATUSES = { 503, 429, 500, 502, 504 }
-local REMOVE <const> = false -- makes schedule.change remove a field
-local DELAY_MAX_MS = 5000 -- the longest time between an action and its fault
 local SOURCES_MAX = 16 -- runs that are remembered for each site
 local TIME_OCCURRENCES = 4 -- random times of an interval at which faults are aimed
 local PLAN_ATTEMPTS_MAX = 100 -- moves that are tried in order to find one new schedule
 
 -- The probabilities of the random choices.
-local DELAY_CHANCE = 0.2
-local RANDOM_TARGET_CHANCE = 0.2
-local STATUS_CHANCE = 0.6
 local FIRST_SOURCE_CHANCE = 0.6
 local FIRST_OCCURRENCE_CHANCE = 0.4
 local EARLIER_OCCURRENCE_CHANCE = 0.6
 
--- The lengths of faults. A length above or below a limit is the limit times a factor, to which a random part
--- of FACTOR_SPREAD is added.
--- For a TTL of 10 s, that is 11 to 15 s (plus the time of a failover), or 4 to 8 s.
-local ABOVE_LIMIT_FACTOR = 1.1
-local BELOW_LIMIT_FACTOR = 0.4
-local FACTOR_SPREAD = 0.4
-local FAILOVER_ELECTIONS = 3 -- the time of a failover, in election timeouts
-local MEDIUM_FAULT_FAILOVERS = 4 -- the longest fault of medium length, in failovers
-local SHORT_FAULT_MIN_MS = 10
-local ALMOST_TIMEOUT_PERCENT = 95
-local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
-
 ---@class planner.Site What all runs have shown about one site.
----@field interval integer Number of its interval.
+---@field interval_number integer
 ---@field survey survey.Site Its description by the first run that reached it.
 ---@field sources planner.Source[] A sample of the runs that reached it.
 ---@field sources_seen integer Number of all such runs.
@@ -131,7 +111,7 @@ local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
 ---@field weight number
 ---@field tries integer
 ---@field rank number The move with the lowest rank is taken next.
----@field first_length integer? Offset in the result of list_lengths at which its tries begin.
+---@field first_length integer? Offset in the list of lengths at which its tries begin (tries.lua).
 
 ---@class planner.Planner
 ---@field moves planner.Move[]
@@ -160,16 +140,16 @@ local function pick(list)
   return list[math.random(#list)]
 end
 
--- Returns a random integer between min and max, for which each order of magnitude is equally likely.
-local function log_uniform(min, max)
-  return math.floor(min * (math.max(min, max) / min) ^ math.random())
-end
-
 -- ---- learning from runs --------------------------------------------------------------------------
 
 -- The lowest rank is taken next, so twice the weight yields twice the tries. The random part breaks ties.
 local function set_rank(move)
   move.rank = (move.tries + math.random()) / move.weight
+end
+
+local function count_try(move)
+  move.tries = move.tries + 1
+  set_rank(move)
 end
 
 local function get_kind(name)
@@ -192,7 +172,7 @@ end
 -- A call has an ordinary site, and may also have a recovery site for its first occurrence after a fault.
 -- Returns the key of the ordinary one for either of them.
 local function get_ordinary_key(site)
-  return site.interval .. " " .. site.survey.ordinary_key
+  return site.interval_number .. " " .. site.survey.ordinary_key
 end
 
 ---@param self planner.Planner
@@ -239,8 +219,13 @@ local function add_source(self, run, interval_number, survey)
   local key = interval_number .. " " .. survey.key
   local site = self.sites[key]
   if not site then
-    site =
-      { interval = interval_number, survey = survey, sources = {}, sources_seen = 0, moves = {} }
+    site = {
+      interval_number = interval_number,
+      survey = survey,
+      sources = {},
+      sources_seen = 0,
+      moves = {},
+    }
     self.sites[key] = site
     add_moves(self, site, run.intervals[interval_number])
   end
@@ -325,157 +310,11 @@ end
 --- Returns true if some fault is possible in the interval with this number.
 function Planner:has_moves(interval_number)
   for _, move in ipairs(self.moves) do
-    if move.site.interval == interval_number then
+    if move.site.interval_number == interval_number then
       return true
     end
   end
   return false
-end
-
--- ---- choosing one fault --------------------------------------------------------------------------
-
--- Returns the item of a list for the try with this number, counting from 0 and wrapping around.
-local function cycle(list, number)
-  return list[number % #list + 1]
-end
-
-local function stop_short_of(timeout_ms)
-  return timeout_ms * ALMOST_TIMEOUT_PERCENT // 100
-end
-
-local function scale_randomly(limit_ms, factor)
-  return math.floor(limit_ms * (factor + FACTOR_SPREAD * math.random()))
-end
-
--- Returns the lengths that the tries of a move cycle through. A bug usually needs a fault that outlasts one
--- limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths below
--- a limit find the bugs that need the node to keep its lease.
----@param self planner.Planner
-local function list_lengths(self, move, interval)
-  local survey = move.site.survey
-  local failover_ms = FAILOVER_ELECTIONS * interval.election_ms
-  local lengths = {}
-  if survey.filter.point == "before" and survey.kind == "http" then
-    -- A request is not sent after its timeout, so this is the longest pause that still lets it arrive.
-    table.insert(lengths, stop_short_of(survey.timeout_ms))
-  end
-  -- The longest TTL comes before the sorted limits. A move gets only a few tries, and a default lease is
-  -- longer than most timeouts, so otherwise no pause would last until another node has taken over.
-  if (interval.longest_ttl_ms or 0) > 0 then
-    table.insert(lengths, scale_randomly(interval.longest_ttl_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
-  end
-  for _, limit_ms in ipairs(self.limits_ms) do
-    table.insert(lengths, scale_randomly(limit_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
-  end
-  for _, limit_ms in ipairs(self.limits_ms) do
-    table.insert(lengths, scale_randomly(limit_ms, BELOW_LIMIT_FACTOR))
-  end
-  table.insert(lengths, log_uniform(failover_ms, MEDIUM_FAULT_FAILOVERS * failover_ms))
-  table.insert(lengths, log_uniform(SHORT_FAULT_MIN_MS, failover_ms))
-  table.insert(lengths, log_uniform(failover_ms, interval.fault_limit_ms))
-  table.insert(lengths, math.random(interval.fault_limit_ms))
-  return lengths
-end
-
--- Returns max_ms for every second try of a move, and a random length for the others.
-local function favor_longest(move, min_ms, max_ms)
-  if move.tries % 2 == 0 then
-    return max_ms
-  end
-  return log_uniform(min_ms, max_ms)
-end
-
----@param self planner.Planner
-local function choose_length(self, move, interval)
-  local limit_ms = interval.fault_limit_ms
-  local timeout_ms = move.site.survey.timeout_ms
-  if KINDS[move.fault].layer == "mock" then
-    -- The failure of a mock must outlast the retries and backoff of the script.
-    return favor_longest(move, FAILOVER_ELECTIONS * interval.election_ms, limit_ms)
-  elseif move.fault == "slow_reply" and timeout_ms > 0 then
-    limit_ms = math.min(limit_ms, stop_short_of(timeout_ms))
-    local shortest_ms = limit_ms // SLOW_REPLY_RATIO + 1 -- log_uniform needs a positive minimum.
-    return favor_longest(move, shortest_ms, limit_ms)
-  end
-  local lengths = list_lengths(self, move, interval)
-  -- A pause starts with the first lengths, which are the most promising for it. Other moves get too few
-  -- tries to cover the list, so they start at a random position.
-  if move.fault == "pause" then
-    move.first_length = 0
-  elseif not move.first_length then
-    move.first_length = math.random(#lengths)
-  end
-  return math.min(cycle(lengths, move.first_length + move.tries), limit_ms)
-end
-
--- Returns the fields that aim a fault at one occurrence of a site.
-local function make_filter(site, occurrence)
-  local changes = { nth = occurrence.nth, delay_ms = occurrence.delay_ms }
-  if changes.nth == 1 then
-    changes.nth = REMOVE -- The text of a schedule omits the default.
-  end
-  return schedule.change(site.survey.filter, changes)
-end
-
--- Chooses the node that a fault hits, and whether it does so only some time after the action.
-local function aim_at_node(fault, move)
-  local target = cycle(TARGETS, move.tries)
-  -- Many moves get only one try, which would otherwise always hit the actor.
-  if move.tries == 0 and math.random() < RANDOM_TARGET_CHANCE then
-    target = pick(TARGETS)
-  end
-  if target ~= "actor" then
-    fault.target = target
-  end
-  local may_delay = fault.point and fault.point ~= "before" and move.tries > 0
-  if may_delay and math.random() < DELAY_CHANCE then
-    fault.delay_ms = log_uniform(1, DELAY_MAX_MS)
-  end
-end
-
--- Returns the argument of c:inject for the next try of a move. A kind with `call` spoils a single call, one
--- with `hits_all` affects every node, and any other needs a target node.
----@param self planner.Planner
-local function make_fault(self, move, occurrence, interval)
-  local fault = make_filter(move.site, occurrence)
-  fault.fault = move.fault
-  if move.site.interval > 1 then
-    fault.interval = move.site.interval
-  end
-  local kind = KINDS[move.fault]
-  local options = kind.options or {}
-  if options.for_ms then
-    fault.for_ms = choose_length(self, move, interval)
-  end
-  if options.status and move.site.survey.kind == "http" then
-    -- Without a status, a broken server refuses connections.
-    if kind.call or math.random() < STATUS_CHANCE then
-      fault.status = cycle(HTTP_STATUSES, move.tries)
-    end
-  end
-  if kind.hits_all then
-    return fault
-  elseif fault.mock then
-    -- The site is a whole mock (see survey_mock), so there is no actor, and the nodes take turns.
-    fault.target = move.tries % interval.nodes + 1
-    return fault
-  elseif kind.call then
-    -- A fault of a call always applies at "before", and accepts no point.
-    fault.point = nil
-    return fault
-  end
-  aim_at_node(fault, move)
-  if move.fault == "clock_step" then
-    -- The chosen length becomes the size of the step, so a new duration is chosen.
-    fault.by_ms = fault.for_ms * pick { -1, 1 }
-    fault.for_ms = log_uniform(interval.election_ms, interval.fault_limit_ms)
-  end
-  return fault
-end
-
-local function count_try(move)
-  move.tries = move.tries + 1
-  set_rank(move)
 end
 
 -- ---- choosing a schedule -------------------------------------------------------------------------
@@ -499,10 +338,10 @@ local function heal_at(faults, hits, site, occurrence)
   for i, hit in ipairs(hits) do
     local is_active = hit.healed_ms and hit.healed_ms > occurrence.time_ms
     local is_elsewhere = hit.node ~= occurrence.node
-    local is_in_interval = (faults[i].interval or 1) == site.interval
+    local is_in_interval = (faults[i].interval or 1) == site.interval_number
     local is_candidate = is_active and is_elsewhere and is_in_interval
     if is_candidate and KINDS[faults[i].fault].options.heal_at then
-      faults[i] = schedule.change(faults[i], { heal_at = make_filter(site, occurrence) })
+      faults[i] = schedule.change(faults[i], { heal_at = tries.make_filter(site, occurrence) })
       return true
     end
   end
@@ -555,7 +394,8 @@ local function add_later_faults(self, faults, run, time_ms, count)
       return
     end
     local occurrence = choose_later_occurrence(source, time_ms)
-    table.insert(faults, make_fault(self, move, occurrence, run.intervals[move.site.interval]))
+    local interval = run.intervals[move.site.interval_number]
+    table.insert(faults, tries.make_fault(move, occurrence, interval, self.limits_ms))
     count_try(move)
     time_ms = occurrence.time_ms
   end
@@ -582,14 +422,14 @@ local function plan_move(self, move)
   local site = move.site
   local source = choose_source(site)
   local occurrence = choose_occurrence(source)
-  local interval = source.run.intervals[site.interval]
+  local interval = source.run.intervals[site.interval_number]
   local faults, hits = list_earlier_faults(source.run, occurrence.time_ms)
   if move.fault == "heal" then
     if not heal_at(faults, hits, site, occurrence) then
       return nil
     end
   elseif #faults < interval.max_faults then
-    table.insert(faults, make_fault(self, move, occurrence, interval))
+    table.insert(faults, tries.make_fault(move, occurrence, interval, self.limits_ms))
   else
     return nil
   end
@@ -599,7 +439,7 @@ end
 
 -- Records a schedule. Returns false if it has been planned before.
 ---@param self planner.Planner
-local function claim(self, run)
+local function record_if_new(self, run)
   local text = run.seed .. " " .. schedule.format(run.faults)
   local is_new = not self.planned[text]
   self.planned[text] = true
@@ -623,7 +463,7 @@ local function is_reaction(self, site)
   if not occurs_without_faults then
     return true
   end
-  local interval = source.run.intervals[site.interval]
+  local interval = source.run.intervals[site.interval_number]
   local last = source.occurrences[#source.occurrences]
   return last.time_ms < interval.start_ms + interval.for_ms / 2
 end
@@ -700,14 +540,13 @@ end
 ---@param self planner.Planner
 local function plan_basic_try(self, move, aim)
   local run = aim.source.run
-  local interval = run.intervals[move.site.interval]
+  local interval = run.intervals[move.site.interval_number]
   if interval.max_faults == 1 then
     return nil
   end
-  local fault = make_fault(self, move, aim.occurrence, interval)
+  local fault = tries.make_fault(move, aim.occurrence, interval, self.limits_ms)
   count_try(move)
-  local at_actor = schedule.change(fault, { target = REMOVE, delay_ms = REMOVE })
-  return { seed = run.seed, faults = { run.faults[1], at_actor } }
+  return { seed = run.seed, faults = { run.faults[1], tries.aim_at_actor(fault) } }
 end
 
 -- ---- the next schedule ---------------------------------------------------------------------------
@@ -728,7 +567,7 @@ function Planner:next()
   while self.basic_tries[1] and self.turns % WEIGHTED_PERIOD ~= 0 do
     local try = table.remove(self.basic_tries, 1)
     local run = plan_basic_try(self, try.move, try.aim)
-    if run and claim(self, run) then
+    if run and record_if_new(self, run) then
       return run
     end
   end
@@ -739,7 +578,7 @@ function Planner:next()
     end
     local run = plan_move(self, best)
     count_try(best)
-    if run and claim(self, run) then
+    if run and record_if_new(self, run) then
       return run
     end
   end

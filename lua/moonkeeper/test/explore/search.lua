@@ -50,10 +50,10 @@ local INCONCLUSIVE = "the search is inconclusive, because %s.\n"
 ---@class search.Search
 ---@field driver search.Driver
 ---@field planner planner.Planner
----@field runs_count integer Number of planned schedules that have been executed.
+---@field schedules_count integer Number of planned schedules that have been executed.
 ---@field faults_count integer Number of faults that have occurred in them.
----@field failed_runs integer
----@field groups table<string, search.Run[]> The failed runs, by the result of identify().
+---@field failed_count integer Number of failed runs.
+---@field groups table<string, search.Run[]> The failed runs, by the result of identify_failure().
 ---@field group_list search.Run[][] The same groups, in the order of their discovery.
 ---@field lines string[] The lines of scripts that have made calls.
 ---@field is_line_seen table<string, true> The same lines as a set.
@@ -96,7 +96,7 @@ end
 -- Returns a text that is the same for all runs with one failure. It consists of the location, and of the
 -- first line of the message without the nodes, times and values that differ between runs. For example,
 -- "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0".
-local function identify(failure)
+local function identify_failure(failure)
   local first_line = failure.message:match "^[^\n]*"
   local text = first_line:gsub("(:?)%d[%d.]*(:?)", function(before, after)
     local is_line_number = before == ":" and after == ":"
@@ -129,17 +129,17 @@ end
 
 -- Adds a failed run to its group, without the faults that did not occur.
 function Search:add_failure(run)
-  local key = identify(run.failure)
+  local key = identify_failure(run.failure)
   if not self.groups[key] then
     self.groups[key] = {}
     table.insert(self.group_list, self.groups[key])
   end
-  self.failed_runs = self.failed_runs + 1
+  self.failed_count = self.failed_count + 1
   table.insert(self.groups[key], {
     seed = run.seed,
     faults = list_hit_faults(run),
     failure = run.failure,
-    number = self.failed_runs,
+    number = self.failed_count,
   })
 end
 
@@ -214,14 +214,14 @@ function Search:minimize_group(runs)
     end
     return a.number < b.number
   end)
-  local identity = identify(runs[1].failure)
+  local identity = identify_failure(runs[1].failure)
   local minimal_runs = {}
   local attempts = 0
   local function execute(batch)
     self:execute(batch)
   end
   local function has_same_failure(other)
-    return other.failure ~= nil and identify(other.failure) == identity
+    return other.failure ~= nil and identify_failure(other.failure) == identity
   end
   for _, run in ipairs(runs) do
     if attempts < ATTEMPTS_MAX and not find_explanation(run, minimal_runs) then
@@ -245,7 +245,7 @@ function Search:minimize_failures()
     local run = table.remove(runs, 1)
     -- The messages of one assertion can differ in a name, and thus form several groups, although they have
     -- the same cause. A group is omitted if an earlier one of its assertion explains it.
-    local assertion = run.failure.where ~= "" and run.failure.where or identify(run.failure)
+    local assertion = run.failure.where ~= "" and run.failure.where or identify_failure(run.failure)
     by_assertion[assertion] = by_assertion[assertion] or {}
     if not find_explanation(run, by_assertion[assertion]) then
       run.others = runs
@@ -260,7 +260,7 @@ end
 -- ---- coverage ------------------------------------------------------------------------------------
 
 -- Records which lines of scripts have made calls in a run, which were hit, and how many faults occurred.
-function Search:count_coverage(run)
+function Search:record_coverage(run)
   for _, interval in ipairs(run.intervals) do
     for _, site in ipairs(interval.sites or {}) do
       local line = site.role == "script" and describe_line(site.filter)
@@ -321,13 +321,13 @@ end
 
 function Search:describe_outcome()
   local outcome = "none failed (this is a sample, not a proof)"
-  if self.failed_runs > 0 then
-    outcome = ("%d failed"):format(self.failed_runs)
+  if self.failed_count > 0 then
+    outcome = ("%d failed"):format(self.failed_count)
   elseif self.faults_count == 0 then
     outcome = "nothing was tested, because none of the faults was possible"
   end
   return ("explored %s with %s: %s"):format(
-    count_of(self.runs_count, "schedule"),
+    count_of(self.schedules_count, "schedule"),
     count_of(self.faults_count, "fault"),
     outcome
   )
@@ -336,8 +336,8 @@ end
 function Search:summarize(failures)
   if self.is_interrupted then
     return ("interrupted after %s: %d failed%s\n"):format(
-      count_of(self.runs_count, "schedule"),
-      self.failed_runs,
+      count_of(self.schedules_count, "schedule"),
+      self.failed_count,
       #failures > 0 and "; the faults shown may not be minimal" or ""
     )
   end
@@ -368,7 +368,7 @@ end
 
 -- Returns why a search in which no run has failed shows nothing about the scripts, or nil.
 function Search:find_inconclusive_reason()
-  if self.failed_runs > 0 or self.is_interrupted then
+  if self.failed_count > 0 or self.is_interrupted then
     return nil
   end
   local has_missed_all = #self.lines > 0 and #self:list_missed_lines() == #self.lines
@@ -391,7 +391,7 @@ end
 function Search:run_batch(runs)
   runs = self:execute(runs)
   for _, run in ipairs(runs) do
-    self:count_coverage(run)
+    self:record_coverage(run)
     if run.findings then
       local description = describe_run(run.seed, list_hit_faults(run))
       findings.merge_outages(self.outages, run.findings.outages, description)
@@ -428,7 +428,7 @@ end
 -- Leaves half of the budget for aiming at what the probes reveal.
 function Search:run_probes(faultless_run, budget)
   local probes = list_probes(faultless_run, budget // 2)
-  self.runs_count = self:run_batch(probes)
+  self.schedules_count = self:run_batch(probes)
   self.planner:aim_at_reactions(probes)
 end
 
@@ -436,18 +436,18 @@ end
 function Search:run_schedules(budget)
   -- Even a short search has a second batch, which can aim at the error handling that the first has reached.
   local batch_runs = math.min(BATCH_RUNS, (budget + 1) // 2)
-  while self.runs_count < budget and not self.is_interrupted do
+  while self.schedules_count < budget and not self.is_interrupted do
     self.driver.progress(
-      ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
+      ("%d of %d schedules, %d failed"):format(self.schedules_count, budget, self.failed_count)
     )
     local batch = {}
-    for _ = 1, math.min(batch_runs, budget - self.runs_count) do
+    for _ = 1, math.min(batch_runs, budget - self.schedules_count) do
       batch[#batch + 1] = self.planner:next() -- A nil result adds nothing.
     end
     if #batch == 0 then
       return
     end
-    self.runs_count = self.runs_count + self:run_batch(batch)
+    self.schedules_count = self.schedules_count + self:run_batch(batch)
   end
 end
 
@@ -460,9 +460,9 @@ return function(driver)
   local search = setmetatable({
     driver = driver,
     planner = new_planner(),
-    runs_count = 0,
+    schedules_count = 0,
     faults_count = 0,
-    failed_runs = 0,
+    failed_count = 0,
     groups = {},
     group_list = {},
     lines = {},
@@ -473,7 +473,8 @@ return function(driver)
   math.randomseed(driver.first_seed)
   local budget = compute_budget(driver)
   local faultless_run = search:run_without_faults(budget)
-  local has_passed = faultless_run.sources ~= nil
+  local has_finished = faultless_run.intervals ~= nil
+  local has_passed = has_finished and not faultless_run.failure
   if has_passed then
     search:run_probes(faultless_run, budget)
   end
