@@ -1,5 +1,4 @@
--- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`. This
--- module also prepares the options of local apps, which a node loads from its own configuration.
+-- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.test.check"
@@ -7,6 +6,7 @@ local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.util.names"
 local app_settings = require "moonkeeper.test.settings"
+local sources = require "moonkeeper.test.app_sources"
 
 local MACHINE = "mk.apps"
 local ANY_NODE <const> = nil
@@ -29,158 +29,12 @@ local IS_TRANSIENT = {
 
 local apps = {}
 
--- The bundle.FileSystem of a test, which reads the sources through the driver.
-local fs = {}
-
-function fs.read(path)
-  local text, err = core.request("read_source", path)
-  return text, err and err.message
-end
-
-function fs.list(path)
-  local paths, err = core.request("list_lua_files", path)
-  if err and err.code ~= "not_found" then
-    error(err.message, 0)
-  end
-  return paths
-end
-
-function fs.real_path(path)
-  return (core.request("real_path", path))
-end
-
--- ---- sources ------------------------------------------------------------------------------------
-
 local function copy(fields)
   local result = {}
   for name, value in pairs(fields) do
     result[name] = value
   end
   return result
-end
-
--- Returns the path at which the driver finds a source, which may be next to the test file.
-local function locate(path)
-  local located, err = core.request("locate_source", path)
-  if not located then
-    expect.usage_error(err.message)
-  end
-  return located
-end
-
--- Returns the name that a node gives to an unnamed app, such as "pay" for "apps/pay.lua".
-local function derive_app_name(script)
-  local file = script:match "[^/:]*$"
-  local stem = file:gsub("(.)%.[^.]*$", "%1")
-  return (stem:gsub("[^%w_.-]", "_"))
-end
-
-local function is_directory(path)
-  return path ~= "" and fs.real_path(path .. "/") ~= nil
-end
-
----@class test.Source
----@field path string The script or directory, as the driver finds it.
----@field name string The name of the app.
----@field script string? The main script, if there is one.
----@field problem string? Otherwise, the message for that.
-
----@return test.Source
-local function inspect_directory(path, name)
-  local directory = path:gsub("/+$", "")
-  name = name or bundle.name_directory(fs, directory)
-  local main, problem = bundle.find_main(fs, directory, name)
-  return { path = path, name = name, script = main and directory .. "/" .. main, problem = problem }
-end
-
--- Finds a script or a directory. Without `name`, the app has the same name as under `moonkeeper dev`.
----@return test.Source
-local function locate_app(origin, name)
-  local path = locate(origin)
-  if not is_directory(path) then
-    return { path = path, name = name or derive_app_name(path), script = path }
-  end
-  local source = inspect_directory(path, name)
-  -- "." exists in both places. It means the test's directory if the working directory has no app.
-  local nearby = (core.config().path:match "^.*/" or "") .. origin
-  if not source.script and not origin:find "^/" and is_directory(nearby) then
-    return inspect_directory(nearby, name)
-  end
-  return source
-end
-
--- ---- options of local apps ----------------------------------------------------------------------
-
--- Adds a copy of each relative template, based on a directory. With "tests/", the path "lib/?.lua" becomes
--- "lib/?.lua;tests/lib/?.lua".
-local function extend_lua_path(lua_path, directory)
-  local extended = lua_path:gsub("[^;]+", function(template)
-    if not template:find "^/" then
-      return template .. ";" .. directory .. template
-    end
-  end)
-  return extended
-end
-
--- Returns an item of the option `scripts` as a table that names the main script. An invalid item is left for
--- the driver to reject.
-local function locate_script(script)
-  if type(script) == "string" then
-    script = { script = script }
-  end
-  if type(script) ~= "table" or type(script.script) ~= "string" then
-    return script
-  end
-  local source = locate_app(script.script, script.name and tostring(script.name))
-  if not source.script then
-    expect.usage_error(source.problem)
-  end
-  local located = copy(script)
-  if source.script ~= source.path then
-    located.name = script.name or source.name -- The driver would name the app after its main script.
-  end
-  located.script = source.script
-  -- If the script was found next to the test file, its modules are also looked for there.
-  if source.path ~= script.script and type(script.lua_path) == "string" then
-    local directory = source.path:sub(1, -#script.script - 1) -- "tests/" if "a.lua" is "tests/a.lua"
-    located.lua_path = extend_lua_path(script.lua_path, directory)
-  end
-  return located
-end
-
--- Returns a copy of the options with the result of convert(config) for each `config`.
-local function convert_configs(opts, convert)
-  if type(opts) ~= "table" then
-    return opts
-  end
-  opts = copy(opts)
-  opts.config = convert(opts.config)
-  if type(opts.scripts) == "table" and #opts.scripts > 0 then
-    opts.scripts = copy(opts.scripts)
-    for i, script in ipairs(opts.scripts) do
-      opts.scripts[i] = convert_configs(script, convert)
-    end
-  end
-  return opts
-end
-
---- Returns a copy of the options for the driver, in which references to secrets are replaced by their
---- defaults (settings.lua).
-function apps.substitute_references(opts)
-  return convert_configs(opts, app_settings.substitute)
-end
-
---- Returns a copy of the options in which settings files are loaded, and `scripts` are also looked for next
---- to the test file. Invalid options are left for the driver to reject.
-function apps.locate_scripts(opts)
-  opts = convert_configs(opts, app_settings.from_option)
-  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then
-    return opts
-  end
-  for i, script in ipairs(opts.scripts) do
-    opts.scripts[i] = locate_script(script)
-  end
-  return opts
 end
 
 -- ---- deployments --------------------------------------------------------------------------------
@@ -269,7 +123,7 @@ local function replace_files(files, name, replacements)
   for _, path in ipairs(names.sorted_keys(replacements)) do
     local key = name .. "/" .. path
     check.one_of("deploy: replace", "file", key, names.sorted_keys(files))
-    local text, message = fs.read(locate(tostring(replacements[path])))
+    local text, message = sources.fs.read(sources.locate(tostring(replacements[path])))
     if not text then
       expect.usage_error("deploy: replace: " .. message)
     end
@@ -292,7 +146,7 @@ local function prepare_deployment(source, origin, opts)
   if type(config) ~= "table" then
     expect.usage_error "deploy: config must be a table or the name of a settings file"
   end
-  local contents = call_or_fail(bundle.collect, fs, source.name, source.path, config)
+  local contents = call_or_fail(bundle.collect, sources.fs, source.name, source.path, config)
   replace_files(contents.files, source.name, opts.replace or {})
   local deployment = { origin = origin, bundle = contents, trial_ms = opts.trial_ms }
   return deployment, call_or_fail(build_args, source.name, deployment)
@@ -322,7 +176,7 @@ function apps.deploy(c, name, origin, opts)
     expect.usage_error "deploy(name, source, opts): name and source must be strings"
   end
   opts = check.options("deploy", opts) or {}
-  local source = locate_app(origin, name)
+  local source = sources.locate_app(origin, name)
   name = source.name
   local deployment, args = prepare_deployment(source, origin, opts)
   -- A fault must not deploy the previous version over this one.
@@ -396,7 +250,7 @@ local function list_local_apps(node)
   local list = {}
   for i, script in ipairs(node.apps.scripts or {}) do
     local app = copy(script)
-    app.name = app.name or derive_app_name(app.script)
+    app.name = app.name or sources.derive_app_name(app.script)
     app.config = app.config or node.apps.config or {}
     list[i] = app
   end

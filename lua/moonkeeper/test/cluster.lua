@@ -4,12 +4,14 @@
 -- The second result of a method is reserved for an error, so a further value comes third, after a nil.
 local core = require "moonkeeper.core"
 local app_methods = require "moonkeeper.test.apps"
+local app_sources = require "moonkeeper.test.app_sources"
 local check = require "moonkeeper.test.check"
 local driver = require "moonkeeper.test.cluster.driver"
 local expect = require "moonkeeper.test.expect"
 local invariants = require "moonkeeper.test.invariants"
 local explore = require "moonkeeper.test.explore"
 local inject = require "moonkeeper.test.inject"
+local link_methods = require "moonkeeper.test.cluster.link_methods"
 local maintenance = require "moonkeeper.test.maintenance"
 local mock_methods = require "moonkeeper.test.cluster.mock_methods"
 local monitor = require "moonkeeper.test.monitor"
@@ -50,8 +52,8 @@ end
 ---@field is_starting boolean True in a real cluster until it has a leader or the test disturbs it.
 ---@field closed boolean?
 ---@field closed_ms integer? Time at which close() finished.
----@field isolated table<integer, true> The nodes that are disconnected from all others.
----@field cuts table<string, true> The links that are cut, by "FROM>TO".
+---@field isolated table<integer, true> The nodes that are disconnected from all others (link_methods.lua).
+---@field cuts table<string, true> The links that are cut, by "FROM>TO" (link_methods.lua).
 ---@field mocks table<string, test.Mock> By program name, URL or address (mocks.lua).
 ---@field mock_names table<string, string> The normalized form of each URL of a mock (mocks.lua).
 ---@field monitors test.Monitor[] (monitor.lua)
@@ -63,9 +65,11 @@ end
 local Cluster = { __name = "cluster" }
 Cluster.__index = Cluster
 
--- Both send a request. must fails the test on any error, and try returns all errors except invalid usage.
+-- These send a request. must and disturb fail the test on any error, and try returns all errors except
+-- invalid usage.
 local must = driver.must
 local try = driver.try
+local disturb = driver.disturb
 local usage_error = expect.usage_error
 
 local function get_timeout_ms(opts)
@@ -75,21 +79,14 @@ local function get_timeout_ms(opts)
   return driver.CALL_TIMEOUT_MS
 end
 
--- Injects a fault that may keep a running node from following the leader. The cluster might then never settle
--- (see has_settled), so wait_leader stops waiting for that.
-local function disturb(c, request, ...)
-  c.is_starting = false
-  must(request, c.number, ...)
-end
-
 -- Cluster -----------------------------------------------------------------------------------------
 
 function Cluster.new(options, mode)
   if type(options) == "table" then
     check.mode(options.mode, mode)
   end
-  options = app_methods.locate_scripts(options or {})
-  local opened, err = core.request("cluster_open", app_methods.substitute_references(options))
+  options = app_sources.locate_scripts(options or {})
+  local opened, err = core.request("cluster_open", app_sources.substitute_references(options))
   if not opened then
     usage_error(err.message)
   end
@@ -193,7 +190,7 @@ end
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
 -- app, or nil and an error.
 function Cluster:reload(id, opts)
-  opts = app_methods.locate_scripts(check.options("reload", opts) or {})
+  opts = app_sources.locate_scripts(check.options("reload", opts) or {})
   local node = self:node(id)
   local apps -- nil if the node keeps its scripts and their settings
   if opts.scripts or opts.config then
@@ -204,7 +201,7 @@ function Cluster:reload(id, opts)
     self.number,
     node.id,
     opts.force == true,
-    app_methods.substitute_references(apps)
+    app_sources.substitute_references(apps)
   )
   if apps then
     node.apps = apps
@@ -253,158 +250,18 @@ end
 
 -- Links -------------------------------------------------------------------------------------------
 
--- A link carries the messages in one direction.
-local function name_link(from, to)
-  return from .. ">" .. to
-end
+Cluster.cut = link_methods.cut
+Cluster.mend = link_methods.mend
+Cluster.isolate = link_methods.isolate
+Cluster.connect = link_methods.connect
+Cluster.is_isolated = link_methods.is_isolated
+Cluster.is_connected = link_methods.is_connected
+Cluster.partition = link_methods.partition
+Cluster.heal = link_methods.heal
+Cluster.delay = link_methods.delay
+Cluster.drop = link_methods.drop
 
-local function is_cut(c, from, to)
-  if c.isolated[from] or c.isolated[to] then
-    return true
-  end
-  return c.cuts[name_link(from, to)] ~= nil
-end
-
-local function update_link(c, from, to)
-  disturb(c, "cluster_cut", from, to, is_cut(c, from, to))
-end
-
--- Returns the numbers of both nodes. Raises a usage error if one is unknown, or if they are the same.
-local function check_link(c, from, to)
-  from, to = c:node(from).id, c:node(to).id
-  if from == to then
-    usage_error(("cannot link n%d to n%d: they are the same node"):format(from, to))
-  end
-  return from, to
-end
-
-local function set_cut(c, from, to, cut)
-  from, to = check_link(c, from, to)
-  c.cuts[name_link(from, to)] = cut or nil
-  update_link(c, from, to)
-end
-
-local function set_isolated(c, id, isolated)
-  id = c:node(id).id
-  c.isolated[id] = isolated or nil
-  for other = 1, c.hosts do
-    if other ~= id then
-      update_link(c, id, other)
-      update_link(c, other, id)
-    end
-  end
-end
-
-function Cluster:cut(from, to)
-  set_cut(self, from, to, true)
-end
-
-function Cluster:mend(from, to)
-  set_cut(self, from, to, false)
-end
-
--- Disconnects a node from all others until connect() or heal().
-function Cluster:isolate(id)
-  set_isolated(self, id, true)
-end
-
-function Cluster:connect(id)
-  set_isolated(self, id, false)
-end
-
-function Cluster:is_isolated(id)
-  return self.isolated[self:node(id).id] or false
-end
-
-function Cluster:is_connected(a, b)
-  a, b = self:node(a).id, self:node(b).id
-  return a == b or not (is_cut(self, a, b) or is_cut(self, b, a))
-end
-
--- Returns the arguments of c:partition as lists of node numbers. It requires at least two groups, so a
--- missing one is rejected like any other value that is not a list.
-local function check_groups(c, ...)
-  local groups = { ... }
-  for i = 1, math.max(2, select("#", ...)) do
-    if type(groups[i]) ~= "table" or getmetatable(groups[i]) == Node then
-      usage_error(
-        ("partition(group, group, ...): expected a list of nodes such as {1, 2}, got %s"):format(
-          tostring(groups[i])
-        )
-      )
-    end
-    groups[i] = check.node_ids(groups[i])
-    check.known_nodes(c, groups[i])
-  end
-  return groups
-end
-
--- Blocks traffic between groups. A node listed in two groups can communicate with both.
-function Cluster:partition(...)
-  local together = {}
-  local all = {}
-  local groups = check_groups(self, ...)
-  for _, group in ipairs(groups) do
-    for _, from in ipairs(group) do
-      all[#all + 1] = from
-      for _, to in ipairs(group) do
-        together[name_link(from, to)] = true
-      end
-    end
-  end
-  for _, from in ipairs(all) do
-    for _, to in ipairs(all) do
-      if from ~= to then
-        set_cut(self, from, to, not together[name_link(from, to)])
-      end
-    end
-  end
-end
-
--- Restores all disconnected links and removes all delay and drop rules.
-function Cluster:heal()
-  self.isolated = {}
-  self.cuts = {}
-  must("cluster_heal", self.number)
-end
-
--- Calls fn for each matching link. A nil endpoint matches every node.
-local function each_link(c, from, to, fn)
-  if from and to then
-    check_link(c, from, to)
-  end
-  from = from and c:node(from).id
-  to = to and c:node(to).id
-  for sender = from or 1, from or c.hosts do
-    for receiver = to or 1, to or c.hosts do
-      if sender ~= receiver then
-        fn(sender, receiver)
-      end
-    end
-  end
-end
-
-function Cluster:delay(from, to, min_ms, max_ms, opts)
-  opts = check.options("delay", opts) or {}
-  check.ms("delay(from, to, min_ms, max_ms, opts)", "min_ms", min_ms)
-  check.ms("delay(from, to, min_ms, max_ms, opts)", "max_ms", max_ms or min_ms)
-  each_link(self, from, to, function(sender, receiver)
-    disturb(self, "cluster_delay", sender, receiver, {
-      min_ms = min_ms,
-      max_ms = max_ms or min_ms,
-      type = opts.type,
-      probability = opts.probability,
-    })
-  end)
-end
-
-function Cluster:drop(from, to, p, opts)
-  opts = check.options("drop", opts) or {}
-  check.probability("drop(from, to, p, opts)", "p", p)
-  each_link(self, from, to, function(sender, receiver)
-    disturb(self, "cluster_drop", sender, receiver, { p = p, type = opts.type, count = opts.count })
-  end)
-end
+-- Clocks and disks --------------------------------------------------------------------------------
 
 function Cluster:skew(id, offset_ms, ppm)
   must("cluster_skew", self.number, self:node(id).id, offset_ms or 0, ppm or 0)

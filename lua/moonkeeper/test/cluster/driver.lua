@@ -28,6 +28,13 @@ function driver.must(...)
   return result
 end
 
+-- Like must, for a fault that may keep a running node from following the leader. The cluster might then never
+-- settle (see has_settled in cluster.lua), so wait_leader stops waiting for that.
+function driver.disturb(c, request, ...)
+  c.is_starting = false
+  driver.must(request, c.number, ...)
+end
+
 -- Sleeps between polls. The interval grows to 0.1% of the elapsed wait, so that waiting for a
 -- simulated week takes little CPU time.
 function driver.poll_delay(c, start_ms)
