@@ -1,13 +1,11 @@
 #include "daemon/http_internal.h"
 
-#include <errno.h>
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
 #include "base/alloc.h"
-#include "base/nearest.h"
 #include "daemon/changes.h"
 #include "daemon/dashboard.h"
 #include "daemon/metrics.h"
@@ -299,134 +297,90 @@ static void get_changes(struct daemon_http *h, struct http_call *call,
     daemon_changes_stream(h->changes, call, request);
 }
 
-/* ---- parameters ----------------------------------------------------------------------------- */
-
-static void describe_invalid_parameter(const char *name, const char *const *known,
-                                       struct buffer *out)
-{
-    size_t count = 0;
-    for (; known[count] != NULL; count++) {
-        if (strcmp(known[count], name) == 0) {
-            buffer_add_format(out, "parameter %s is repeated or has no value", name);
-            return;
-        }
-    }
-    buffer_add_format(out, "unknown parameter \"%s\"", name);
-    const char *nearest = nearest_name(name, known, count);
-    if (nearest != NULL) {
-        buffer_add_format(out, "; did you mean %s?", nearest);
-        return;
-    }
-    for (size_t i = 0; i < count; i++) {
-        buffer_add_format(out, "%s%s", i == 0 ? "; valid parameters: " : ", ", known[i]);
-    }
-}
-
-bool daemon_http_check_parameters(struct http_call *call, const struct http_request *request,
-                                  const char *const *known)
-{
-    char name[64];
-    struct buffer message = {0};
-    if (strstr(request->query, "%00") != NULL) {
-        http_fail(call, 400, ERR_INVALID, "parameters must not contain a zero byte");
-        return false;
-    }
-    if (!http_query_find_invalid(request, known, name, sizeof name)) {
-        return true;
-    }
-    describe_invalid_parameter(name, known, &message);
-    http_fail(call, 400, ERR_INVALID, buffer_text(&message));
-    buffer_close(&message);
-    return false;
-}
-
-bool daemon_http_parse_number(struct http_call *call, const char *name, const char *text,
-                              uint64_t *value)
-{
-    char *end;
-    struct errmsg errmsg;
-    errno = 0;
-    uint64_t number = strtoull(text, &end, 10);
-    /* The first character must be a digit, because strtoull() also accepts spaces and a sign. */
-    if (text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0) {
-        *value = number;
-        return true;
-    }
-    err_format(&errmsg, ERR_INVALID, "%s must be a non-negative integer", name);
-    http_fail(call, 400, ERR_INVALID, errmsg.text);
-    return false;
-}
-
-bool daemon_http_number(struct http_call *call, const struct http_request *request,
-                        const char *name, uint64_t *value)
-{
-    char text[HTTP_VALUE_BYTES_MAX];
-    return !http_query(request, name, text, sizeof text) ||
-           daemon_http_parse_number(call, name, text, value);
-}
-
 /* ---- routes --------------------------------------------------------------------------------- */
 
 /* Stands for every path under the prefix, except for the dashboard's API; see find_route(). */
 #define DASHBOARD_FILE_PATH DASHBOARD_PREFIX "FILE"
 
 static const struct daemon_http_path routes[] = {
-    {"/", "observe", get_dashboard_file, {NULL}, HTTP_GET, false, "the dashboard"},
-    {DASHBOARD_API_PATH,
-     "observe",
-     get_dashboard_data,
-     {"method", "params"},
-     HTTP_GET,
-     false,
-     "data for the dashboard; not a stable interface. Each read also requires its own permission"},
-    {DASHBOARD_FILE_PATH,
-     "observe",
-     get_dashboard_file,
-     {NULL},
-     HTTP_GET,
-     false,
-     "scripts and styles of the dashboard"},
-    {"/healthz", NULL, get_alive, {NULL}, HTTP_GET, true, "200 while the process is running"},
-    {"/livez", NULL, get_alive, {NULL}, HTTP_GET, true, "alias for /healthz"},
-    {"/readyz",
-     NULL,
-     get_ready,
-     {NULL},
-     HTTP_GET,
-     true,
-     "200 if the node is ready to serve requests, otherwise 503 with the reason"},
-    {"/leader", NULL, get_leader, {NULL}, HTTP_GET, true, "200 on the leader, otherwise 503"},
-    {"/follower",
-     NULL,
-     get_follower,
-     {"lag"},
-     HTTP_GET,
-     true,
-     "200 on a follower; with ?lag=N, only if it is at most N entries behind"},
-    {"/status", "observe", get_status, {NULL}, HTTP_GET, false, "node status as JSON"},
-    {"/metrics", "observe", get_metrics, {NULL}, HTTP_GET, false, "Prometheus metrics"},
-    {"/changes",
-     "any",
-     get_changes,
-     {"prefix", "from_index"},
-     HTTP_GET,
-     false,
-     "changes to keys that start with prefix, as server-sent events; from_index: first log index "
-     "(default: next entry)"},
-    {"/propose",
-     "any",
-     daemon_http_propose,
-     {"redirect"},
-     HTTP_POST,
-     false,
-     "{\"machine\", \"command\", \"args\", \"options\"}: send a command to a state machine"},
-    {"/query",
-     "any",
-     daemon_http_query,
-     {NULL},
-     HTTP_POST,
-     false,
-     "{\"machine\", \"query\", \"args\", \"options\"}: query a state machine"},
+    {.path = "/",
+     .method = HTTP_GET,
+     .permission = "observe",
+     .handle = get_dashboard_file,
+     .help = "the dashboard"},
+    {.path = DASHBOARD_API_PATH,
+     .method = HTTP_GET,
+     .permission = "observe",
+     .parameters = {"method", "params"},
+     .handle = get_dashboard_data,
+     .help = "data for the dashboard; not a stable interface. Each read also requires its own "
+             "permission"},
+    {.path = DASHBOARD_FILE_PATH,
+     .method = HTTP_GET,
+     .permission = "observe",
+     .handle = get_dashboard_file,
+     .help = "scripts and styles of the dashboard"},
+    {.path = "/healthz",
+     .method = HTTP_GET,
+     .permission = NULL,
+     .any_host = true,
+     .handle = get_alive,
+     .help = "200 while the process is running"},
+    {.path = "/livez",
+     .method = HTTP_GET,
+     .permission = NULL,
+     .any_host = true,
+     .handle = get_alive,
+     .help = "alias for /healthz"},
+    {.path = "/readyz",
+     .method = HTTP_GET,
+     .permission = NULL,
+     .any_host = true,
+     .handle = get_ready,
+     .help = "200 if the node is ready to serve requests, otherwise 503 with the reason"},
+    {.path = "/leader",
+     .method = HTTP_GET,
+     .permission = NULL,
+     .any_host = true,
+     .handle = get_leader,
+     .help = "200 on the leader, otherwise 503"},
+    {.path = "/follower",
+     .method = HTTP_GET,
+     .permission = NULL,
+     .any_host = true,
+     .parameters = {"lag"},
+     .handle = get_follower,
+     .help = "200 on a follower; with ?lag=N, only if it is at most N entries behind"},
+    {.path = "/status",
+     .method = HTTP_GET,
+     .permission = "observe",
+     .handle = get_status,
+     .help = "node status as JSON"},
+    {.path = "/metrics",
+     .method = HTTP_GET,
+     .permission = "observe",
+     .is_metrics = true,
+     .handle = get_metrics,
+     .help = "Prometheus metrics"},
+    {.path = "/changes",
+     .method = HTTP_GET,
+     .permission = "any",
+     .parameters = {"prefix", "from_index"},
+     .handle = get_changes,
+     .help = "changes to keys that start with prefix, as server-sent events; from_index: first log "
+             "index (default: next entry)"},
+    {.path = "/propose",
+     .method = HTTP_POST,
+     .permission = "any",
+     .parameters = {"redirect"},
+     .handle = daemon_http_propose,
+     .help =
+         "{\"machine\", \"command\", \"args\", \"options\"}: send a command to a state machine"},
+    {.path = "/query",
+     .method = HTTP_POST,
+     .permission = "any",
+     .handle = daemon_http_query,
+     .help = "{\"machine\", \"query\", \"args\", \"options\"}: query a state machine"},
 };
 
 /* These entries only describe the endpoints for daemon_http_list(). http_kv.c matches and handles
@@ -496,23 +450,32 @@ static void dispatch_route(struct daemon_http *h, struct http_call *call,
     }
 }
 
+/* ---- admission and dispatch ----------------------------------------------------------------- */
+
 static bool has_tls(const struct daemon_http *h)
 {
     return strcmp(h->scheme, "https") == 0;
 }
 
-/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was rejected.
- * With TLS and tokens, a rebound name fails certificate verification and has no credentials, so any
- * name is accepted, including the names that reverse proxies send. The exception is a client
- * certificate, which a browser offers to any name once its user has dismissed the warning. */
+/* Returns true if a web page could act as a client by rebinding its own DNS name to this node. */
+static bool is_exposed_to_rebinding(const struct daemon_http *h, struct http_call *call)
+{
+    if (!has_tls(h) || !h->access->requires_tokens) {
+        return true;
+    }
+    /* With TLS and tokens, a rebound name fails certificate verification and has no token. But a
+     * browser offers its client certificate to any name once its user has dismissed the warning. */
+    const bool is_browser =
+        http_header(call, "Sec-Fetch-Site") != NULL || http_header(call, "Origin") != NULL;
+    return is_browser && daemon_access_uses_certificate(http_credentials(call));
+}
+
+/* Requires a known Host header where DNS rebinding is possible. Other requests may use any name,
+ * such as that of a reverse proxy. Returns false if the request was rejected. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
-    bool is_secured = has_tls(h) && h->access->requires_tokens;
-    bool is_browser =
-        http_header(call, "Sec-Fetch-Site") != NULL || http_header(call, "Origin") != NULL;
-    bool may_be_rebound =
-        !is_secured || (is_browser && daemon_access_uses_certificate(http_credentials(call)));
-    if (!may_be_rebound || http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
+    if (!is_exposed_to_rebinding(h, call) ||
+        http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
         return true;
     }
     http_fail(call, 403, ERR_INVALID,
@@ -521,15 +484,15 @@ static bool check_host(const struct daemon_http *h, struct http_call *call)
     return false;
 }
 
-/* Rejects a request. Unauthenticated clients get 401, so that browsers prompt for the token as a
- * password. */
+/* Rejects a request. A client without any permission gets 401, so that browsers prompt for the
+ * token as a password. */
 static void reject(struct daemon_http *h, struct http_call *call, enum err e, const char *message)
 {
-    bool is_anonymous = e == ERR_DENIED && h->user.permissions.size == 0;
-    if (is_anonymous) {
+    bool needs_login = e == ERR_DENIED && h->user.permissions.size == 0;
+    if (needs_login) {
         http_set_header(call, "WWW-Authenticate", HTTP_CHALLENGE);
     }
-    http_fail(call, is_anonymous ? 401 : daemon_http_status_for(e), e, message);
+    http_fail(call, needs_login ? 401 : daemon_http_status_for(e), e, message);
 }
 
 bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission)
@@ -543,38 +506,39 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
     return e == ERR_OK;
 }
 
-/* Sets h->user. A request for a script continues without a user if its credentials are invalid,
- * because the route may be public. It does not if they cannot be verified yet, because the script
- * would treat a valid client as a stranger. */
-static enum err authenticate(struct daemon_http *h, struct http_call *call, bool is_for_script,
+/* The code that will answer a request. */
+enum handler { HANDLER_BUILTIN, HANDLER_SCRIPT };
+
+/* Sets h->user from the credentials of the request. */
+static enum err authenticate(struct daemon_http *h, struct http_call *call, enum handler handler,
                              struct errmsg *errmsg)
 {
     char client[ADDRESS_TEXT_MAX];
     enum err e = daemon_access_http(h->access, call, &h->user, errmsg);
-    if (is_for_script) { /* daemon/routes.c audits the credentials. */
+    if (handler == HANDLER_SCRIPT) {
+        /* The route may be public, so invalid credentials pass, and daemon/routes.c audits them.
+         * Credentials that cannot be verified yet remain an error, because the script would treat
+         * a valid client as a stranger. */
         return e == ERR_DENIED ? ERR_OK : e;
     }
-    if (h->user.name.size == 0) {
+    const bool has_identified_user = h->user.name.size > 0;
+    if (!has_identified_user) {
         daemon_access_audit_http(h->access, http_credentials(call), http_remote(call, client));
     }
     return e;
 }
 
-/* Returns true if the route requires no authentication. route may be NULL. */
+/* Returns true if the route requires no authentication. */
 static bool is_open_route(const struct daemon_http *h, const struct daemon_http_path *route)
 {
-    if (route == NULL) {
-        return false;
-    }
-    return route->permission == NULL ||
-           (route->handle == get_metrics && h->access->has_open_metrics);
+    return route->permission == NULL || (route->is_metrics && h->access->has_open_metrics);
 }
 
 /* Authenticates a request and charges it to its user. Returns false if the request was rejected. */
-static bool admit_request(struct daemon_http *h, struct http_call *call, bool is_for_script)
+static bool admit_request(struct daemon_http *h, struct http_call *call, enum handler handler)
 {
     struct errmsg errmsg = {""};
-    enum err e = authenticate(h, call, is_for_script, &errmsg);
+    enum err e = authenticate(h, call, handler, &errmsg);
     if (e != ERR_OK) {
         reject(h, call, e, errmsg.text);
         return false;
@@ -600,33 +564,48 @@ static void dispatch_to_scripts(struct daemon_http *h, struct http_call *call,
     daemon_routes_submit(h->routes, call, request, &h->user, has_tls(h));
 }
 
-/* Passes a request to an entry of routes[], to http_kv.c, or else to the scripts. */
-static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
+static void serve_builtin(struct daemon_http *h, struct http_call *call,
+                          const struct http_request *request, const struct daemon_http_path *route)
 {
-    struct daemon_http *h = ctx;
-    /* All gRPC calls are handled by scripts. Browsers cannot make gRPC calls, so DNS rebinding is
-     * not a concern. */
-    const bool is_grpc = request->method == HTTP_GRPC;
-    const struct daemon_http_path *route = is_grpc ? NULL : find_route(request->path);
-    const bool accepts_any_host = is_grpc || (route != NULL && route->any_host);
-    h->user = user_unauthenticated;
-    if (!accepts_any_host && !check_host(h, call)) {
+    if (!route->any_host && !check_host(h, call)) {
         return;
     }
     if (is_open_route(h, route)) {
         dispatch_route(h, call, request, route);
         return;
     }
-    const bool is_for_script = route == NULL && (is_grpc || !daemon_http_is_kv(request));
-    if (!admit_request(h, call, is_for_script)) {
+    if (admit_request(h, call, HANDLER_BUILTIN) &&
+        daemon_http_authorize(h, call, route->permission)) {
+        dispatch_route(h, call, request, route);
+    }
+}
+
+/* Passes a request to an entry of routes[], to http_kv.c, or else to the scripts. */
+static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
+{
+    struct daemon_http *h = ctx;
+    h->user = user_unauthenticated;
+    if (request->method == HTTP_GRPC) {
+        /* Browsers cannot make gRPC calls, so the Host header needs no check. */
+        if (admit_request(h, call, HANDLER_SCRIPT)) {
+            dispatch_to_scripts(h, call, request);
+        }
         return;
     }
-    if (is_for_script) {
+    const struct daemon_http_path *route = find_route(request->path);
+    if (route != NULL) {
+        serve_builtin(h, call, request, route);
+        return;
+    }
+    if (!check_host(h, call)) {
+        return;
+    }
+    if (daemon_http_is_kv(request)) {
+        if (admit_request(h, call, HANDLER_BUILTIN)) {
+            daemon_http_kv(h, call, request);
+        }
+    } else if (admit_request(h, call, HANDLER_SCRIPT)) {
         dispatch_to_scripts(h, call, request);
-    } else if (route == NULL) {
-        daemon_http_kv(h, call, request);
-    } else if (daemon_http_authorize(h, call, route->permission)) {
-        dispatch_route(h, call, request, route);
     }
 }
 

@@ -62,6 +62,7 @@ struct daemon_http_path {
     const char *parameters[3]; /* accepted query parameters; NULL-terminated */
     enum http_method method;   /* GET also matches HEAD */
     bool any_host;             /* skip the Host check, for load balancers */
+    bool is_metrics;           /* public if daemon_access.has_open_metrics is set */
     const char *help;
 };
 /* Invokes the callback for each built-in endpoint. */

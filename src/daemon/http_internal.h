@@ -40,7 +40,7 @@ bool daemon_http_can_receive(void *ctx);
 /* Reply callback for node_call(); ctx is the struct http_call. */
 void daemon_http_reply(void *ctx, const struct node_reply *reply);
 
-/* ---- requests (http.c) ---- */
+/* ---- parameters (http_parameters.c) ---- */
 
 /* Checks query parameters against a NULL-terminated list, so that misspellings are not silently
  * ignored. On failure, sends an error response and returns false. */
@@ -54,6 +54,9 @@ bool daemon_http_parse_number(struct http_call *call, const char *name, const ch
  * error response and returns false. */
 bool daemon_http_number(struct http_call *call, const struct http_request *request,
                         const char *name, uint64_t *value);
+
+/* ---- the current user (http.c) ---- */
+
 /* Checks a permission of the current user. On failure, sends an error response and returns
  * false. */
 bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission);
