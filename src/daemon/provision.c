@@ -3,32 +3,29 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
-#include <unistd.h>
 
 #include "auth/token.h"
 #include "daemon/addresses.h"
 #include "daemon/invitation.h"
+#include "daemon/join_request.h"
 #include "daemon/keys.h"
-#include "guardian/notify.h"
-#include "net/rpc/client.h"
-#include "net/rpc/login.h"
-#include "net/stream.h"
 #include "node/node.h"
 #include "os/disk_thread.h"
-#include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
 #include "store/identity.h"
 #include "store/small_file.h"
 #include "wire/view.h"
-#include "wire/writer.h"
 
 /* Holds the token on the first line, and an optional node name on the second. */
 static const char join_file[] = "join";
 
 static const char removal_file[] = "removed"; /* ID of the removed member */
 
-enum { REQUEST_TIMEOUT_US = 5000000, RETRY_DELAY_US = 1000000, LOG_INTERVAL_US = 10000000 };
+/* Names that the store (store/store.h) uses in the data directory. */
+static const char identity_file[] = "identity";
+static const char lock_file[] = "lock";
+static const char log_directory[] = "wal";
 
 /* ---- standalone store access ----------------------------------------------------------------- */
 
@@ -141,6 +138,14 @@ static void note_log_segment(void *has_log, const char *name)
     }
 }
 
+/* A new data directory has no log directory, so a failure to list it counts as an empty log. */
+static bool has_log_segment(const struct fs_port *fs)
+{
+    bool has_log = false;
+    (void)fs->v->list(fs->ctx, log_directory, note_log_segment, &has_log);
+    return has_log;
+}
+
 /* Returns ERR_EXISTS if the directory already holds node data. */
 static enum err check_new(const char *path, struct errmsg *errmsg)
 {
@@ -154,8 +159,7 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
      * from an attempt to join, which may be repeated. */
     const bool is_unreadable = e != ERR_OK && e != ERR_NOT_FOUND;
     const bool is_member = e == ERR_OK && identity.cluster_id != 0;
-    bool has_log = false;
-    (void)posix_fs_port(fs)->v->list(posix_fs_port(fs)->ctx, "wal", note_log_segment, &has_log);
+    const bool has_log = has_log_segment(posix_fs_port(fs));
     identity_close(&identity);
     posix_fs_close(fs);
     if (e == ERR_NOT_FOUND && has_log) {
@@ -227,6 +231,25 @@ static bool has_item(struct bytes list, const char *item)
     return found;
 }
 
+static bool has_used_token(const struct membership_member *member, struct bytes token)
+{
+    uint8_t hash[TOKEN_HASH_BYTES];
+    return invitation_hash(token_secret(token), hash, NULL) == ERR_OK &&
+           memcmp(hash, member->token, sizeof hash) == 0;
+}
+
+/* A token lists the existing members by their keys or, without TLS, only by their addresses. */
+static bool is_listed_in_token(const struct membership_member *member, const char *client_address,
+                               struct bytes token)
+{
+    const struct bytes key_hashes = token_keys(token);
+    if (key_hashes.size == 0) {
+        return has_item(token_nodes(token), client_address);
+    }
+    char hash[TLS_HASH_TEXT_MAX];
+    return has_item(key_hashes, tls_hash_text(member->key, hash));
+}
+
 bool provision_has_joined(const struct config *c, const char *token, const char *name)
 {
     struct membership_member self;
@@ -235,16 +258,8 @@ bool provision_has_joined(const struct config *c, const char *token, const char 
         (name != NULL && strcmp(name, self.name) != 0)) {
         return false;
     }
-    struct bytes text = bytes_of_string(token), keys = token_keys(text);
-    uint8_t hash[TOKEN_HASH_BYTES];
-    if (invitation_hash(token_secret(text), hash, NULL) == ERR_OK &&
-        memcmp(hash, self.token, sizeof hash) == 0) {
-        return true;
-    }
-    /* A token lists the existing members by their keys or, without TLS, only by their addresses. */
-    char key[TLS_HASH_TEXT_MAX];
-    return keys.size > 0 ? has_item(keys, tls_hash_text(self.key, key))
-                         : has_item(token_nodes(text), c->client);
+    const struct bytes text = bytes_of_string(token);
+    return has_used_token(&self, text) || is_listed_in_token(&self, c->client, text);
 }
 
 /* ---- removed members ------------------------------------------------------------------------ */
@@ -322,7 +337,8 @@ static void build_initial_identity(const struct config *c,
     membership_encode(&first, &out->bootstrap);
 }
 
-/* Must run before the store is opened, because both take the directory lock. */
+/* Loads the node's key, or generates it if it is missing. Only generating takes the directory lock,
+ * so a new node must call this before it opens the store, which holds that lock. */
 static enum err open_keys(const struct config *c, const struct log *log, struct daemon_keys *out,
                           struct errmsg *errmsg)
 {
@@ -344,7 +360,7 @@ static enum err open_keys(const struct config *c, const struct log *log, struct 
 }
 
 enum err provision_cluster(const struct config *c, const struct membership_invitation *invitation,
-                           struct buffer *keys, struct errmsg *errmsg)
+                           struct buffer *key_hash, struct errmsg *errmsg)
 {
     struct daemon_keys own = {.key = NULL};
     struct directory d;
@@ -365,7 +381,7 @@ enum err provision_cluster(const struct config *c, const struct membership_invit
     }
     close_directory(&d);
     char hash[TLS_HASH_TEXT_MAX];
-    buffer_add_format(keys, "%s",
+    buffer_add_format(key_hash, "%s",
                       own.key != NULL ? tls_hash_text(tls_key_hash(own.key), hash) : "");
 done:
     daemon_keys_close(&own);
@@ -390,12 +406,49 @@ static struct bytes find_requested_name(struct buffer *join_text)
 static bool is_in_use(const struct fs_port *fs)
 {
     struct fs_file *lock;
-    if (fs->v->open(fs->ctx, "lock", FS_WRITE, &lock) != ERR_OK) {
+    if (fs->v->open(fs->ctx, lock_file, FS_WRITE, &lock) != ERR_OK) {
         return false;
     }
     enum err e = fs->v->lock(lock);
     fs->v->close(lock);
     return e != ERR_OK;
+}
+
+/* Erases and closes a buffer that holds a token. */
+static void close_secret(struct buffer *text)
+{
+    if (text->size > 0) {
+        explicit_bzero(text->data, text->size);
+    }
+    buffer_close(text);
+}
+
+/* A stored name may be changed only after it has been tried, because the cluster may have rejected
+ * it. The first attempt to join creates the identity file. name may be NULL, and stored_name empty. */
+static enum err check_rename(const struct fs_port *fs, const char *data_dir, const char *name,
+                             struct buffer *stored_name, struct errmsg *errmsg)
+{
+    const bool is_renamed =
+        name != NULL && stored_name->size > 0 && strcmp(name, buffer_text(stored_name)) != 0;
+    if (is_renamed && !has_file(fs, identity_file)) {
+        return err_format(
+            errmsg, ERR_EXISTS,
+            "cannot join as %s: this host is about to join as %s. To rename it, delete %s/%s first",
+            name, buffer_text(stored_name), data_dir, join_file);
+    }
+    return ERR_OK;
+}
+
+static enum err replace_join_file(const struct fs_port *fs, const char *data_dir,
+                                  struct buffer *text, struct errmsg *errmsg)
+{
+    if (is_in_use(fs)) {
+        return err_format(
+            errmsg, ERR_LOCKED,
+            "cannot change the token or name: the node in %s is trying to join. Stop it first",
+            data_dir);
+    }
+    return small_file_replace(fs, join_file, text, errmsg);
 }
 
 static enum err update_join_file(const struct fs_port *fs, const char *data_dir, const char *token,
@@ -408,27 +461,12 @@ static enum err update_join_file(const struct fs_port *fs, const char *data_dir,
     }
     format_join_file(token, name != NULL ? name : buffer_text(&stored_name), &text);
     *changed = !exists || !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
-    enum err e = ERR_OK;
-    bool is_renamed =
-        name != NULL && stored_name.size > 0 && strcmp(name, buffer_text(&stored_name)) != 0;
-    /* A stored name may be changed only after it has been tried, because the cluster may have
-     * rejected it. The first attempt to join creates the identity file. */
-    if (is_renamed && !has_file(fs, "identity")) {
-        e = err_format(
-            errmsg, ERR_EXISTS,
-            "cannot join as %s: this host is about to join as %s. To rename it, delete %s/%s first",
-            name, buffer_text(&stored_name), data_dir, join_file);
-    } else if (*changed && is_in_use(fs)) {
-        e = err_format(
-            errmsg, ERR_LOCKED,
-            "cannot change the token or name: the node in %s is trying to join. Stop it first",
-            data_dir);
-    } else if (*changed) {
-        e = small_file_replace(fs, join_file, &text, errmsg);
+    enum err e = check_rename(fs, data_dir, name, &stored_name, errmsg);
+    if (e == ERR_OK && *changed) {
+        e = replace_join_file(fs, data_dir, &text, errmsg);
     }
-    explicit_bzero(text.data, text.size);
-    buffer_close(&text);
-    buffer_close(&stored);
+    close_secret(&text);
+    close_secret(&stored);
     buffer_close(&stored_name);
     return e;
 }
@@ -450,134 +488,6 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
     return e;
 }
 
-struct join_request {
-    const struct config *config;
-    struct tls_hashes trusted; /* the members' keys that the token lists */
-    struct bytes token;
-    struct bytes name; /* empty: the cluster assigns one */
-    uint64_t node_id;
-    const uint8_t *key; /* hash of this node's key; NULL without TLS */
-    bool refresh;       /* Only fetch the members. The request says so by omitting the address. */
-};
-
-/* Writes the parameters of members_join: [credential, ID, peer address, key hash, name,
- * timeout_ms]. The credential is a proof for the TLS session (invitation.h), or the token itself if
- * session is NULL. */
-static enum err write_params(const struct join_request *j, const struct tls_stream *session,
-                             struct buffer *out, struct errmsg *errmsg)
-{
-    write_array(out, 6);
-    if (session == NULL) {
-        write_str(out, j->token);
-    } else if (login_write_proof(session, token_secret(j->token), out, errmsg) != ERR_OK) {
-        return ERR_IO;
-    }
-    write_u64(out, j->node_id);
-    if (j->refresh) {
-        write_nil(out);
-    } else {
-        write_text(out, j->config->address);
-    }
-    if (j->key != NULL) {
-        write_bin(out, bytes_of(j->key, TLS_HASH_BYTES));
-    } else {
-        write_nil(out);
-    }
-    if (j->name.size > 0) {
-        write_str(out, j->name);
-    } else {
-        write_nil(out);
-    }
-    write_u64(out, REQUEST_TIMEOUT_US / 1000);
-    return ERR_OK;
-}
-
-static enum err request_join(const struct join_request *j, const struct address *address,
-                             struct buffer *result, struct errmsg *errmsg)
-{
-    struct rpc_client *client;
-    struct rpc_outcome outcome;
-    struct buffer params = {0};
-    enum err e = rpc_client_open(address, (struct rpc_client_keys){.trusted = &j->trusted},
-                                 REQUEST_TIMEOUT_US, &client, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = write_params(j, rpc_client_stream(client)->tls, &params, errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    /* Wait longer than the timeout in the request, so that the node's own answer can arrive. */
-    e = rpc_client_call(client, "members_join", buffer_bytes(&params), 2 * REQUEST_TIMEOUT_US,
-                        &outcome, errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    buffer_add_bytes(result, outcome.result);
-done:
-    explicit_bzero(params.data, params.size);
-    buffer_close(&params);
-    rpc_client_close(client);
-    return e;
-}
-
-/* Returns true if retrying cannot help. */
-static bool is_permanent_error(enum err e)
-{
-    return e == ERR_DENIED || e == ERR_CONFLICT || e == ERR_NOT_FOUND || e == ERR_INVALID ||
-           e == ERR_VERSION;
-}
-
-/* Tries each node listed in the token once, stopping at the first success or permanent error. */
-static enum err try_each_node(const struct join_request *j, struct buffer *result,
-                              struct errmsg *errmsg)
-{
-    struct bytes nodes = token_nodes(j->token);
-    enum err e = ERR_UNREACHABLE;
-    if (nodes.size == 0) {
-        return err_format(errmsg, ERR_INVALID, "the token contains no node addresses");
-    }
-    while (nodes.size > 0) {
-        const uint8_t *comma = memchr(nodes.data, ',', nodes.size);
-        size_t size = comma != NULL ? (size_t)(comma - nodes.data) : nodes.size;
-        char text[ADDRESS_TEXT_MAX];
-        struct address address;
-        snprintf(text, sizeof text, "%.*s", (int)size, (const char *)nodes.data);
-        e = address_parse(text, DEFAULT_CLIENT_PORT, &address, errmsg);
-        if (e == ERR_OK) {
-            e = request_join(j, &address, result, errmsg);
-        }
-        if (e == ERR_OK || is_permanent_error(e)) {
-            return e;
-        }
-        nodes = comma != NULL ? bytes_of(comma + 1, nodes.size - size - 1) : (struct bytes){0};
-    }
-    return e;
-}
-
-static enum err retry_join(const struct join_request *j, const struct log *log,
-                           struct buffer *result, struct errmsg *errmsg)
-{
-    struct clock_port clock = loop_clock();
-    uint64_t logged_us = 0; /* 0 until the first failure */
-    for (;;) {
-        enum err e = try_each_node(j, result, errmsg);
-        if (e == ERR_OK || is_permanent_error(e)) {
-            return e;
-        }
-        uint64_t now_us = clock_now_us(&clock);
-        if (logged_us == 0) {
-            notify_systemd("READY=1"); /* Do not block system boot while other nodes are down. */
-        }
-        if (logged_us == 0 || now_us - logged_us >= LOG_INTERVAL_US) {
-            logged_us = now_us;
-            log_warn(log, "cannot join the cluster yet; retrying",
-                     log_text("reason", errmsg->text));
-        }
-        usleep(RETRY_DELAY_US);
-    }
-}
-
 static enum err store_join_reply(struct directory *d, struct bytes reply, struct errmsg *errmsg)
 {
     struct store_identity joined = {0};
@@ -590,16 +500,6 @@ static enum err store_join_reply(struct directory *d, struct bytes reply, struct
         e = err_format(errmsg, e, "malformed join reply from the cluster");
     }
     identity_close(&joined);
-    return e;
-}
-
-static enum err trust_token_keys(struct join_request *j, struct errmsg *errmsg)
-{
-    struct buffer hashes = {0};
-    buffer_add_bytes(&hashes, token_keys(j->token));
-    enum err e =
-        hashes.size == 0 ? ERR_OK : tls_hashes_add(&j->trusted, buffer_text(&hashes), errmsg);
-    buffer_close(&hashes);
     return e;
 }
 
@@ -624,11 +524,11 @@ static enum err join(const struct config *c, struct directory *d, const struct t
     }
     j.token = bytes_of(token, (size_t)(newline - token));
     j.name = find_requested_name(text);
-    enum err e = trust_token_keys(&j, errmsg);
+    enum err e = join_request_trust_keys(&j, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
-    e = retry_join(&j, log, &result, errmsg);
+    e = join_request_retry(&j, log, &result, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -674,10 +574,7 @@ enum err provision_join(const struct config *c, const struct provision_token *to
     log_info(log, "joined", log_text("cluster", store_identity(d.store)->cluster_name),
              log_text("as", store_identity(d.store)->node_name));
 done:
-    if (text.size > 0) {
-        explicit_bzero(text.data, text.size);
-    }
-    buffer_close(&text);
+    close_secret(&text);
     close_directory(&d);
     daemon_keys_close(&keys);
     return e;
@@ -690,11 +587,11 @@ static enum err fetch_roster(struct join_request *j, struct store_identity *iden
 {
     struct buffer result = {0};
     struct join_data data = {0};
-    enum err e = trust_token_keys(j, errmsg);
+    enum err e = join_request_trust_keys(j, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
-    e = try_each_node(j, &result, errmsg);
+    e = join_request_try(j, &result, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -728,6 +625,7 @@ static enum err refresh_identity(const struct config *c, const struct fs_port *f
     if (e != ERR_OK) {
         goto done;
     }
+    /* If the member's key is missing, this fails, because the caller holds the lock. */
     e = open_keys(c, NULL, &keys, errmsg);
     if (e != ERR_OK) {
         goto done;
@@ -757,7 +655,7 @@ enum err provision_refresh(const struct config *c, const char *token, struct err
     }
     const struct fs_port *fs = posix_fs_port(directory);
     struct fs_file *lock;
-    e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
+    e = fs->v->open(fs->ctx, lock_file, FS_WRITE | FS_CREATE, &lock);
     if (e != ERR_OK) {
         posix_fs_close(directory);
         return err_format(errmsg, e, "cannot lock %s: %s", c->data_dir, err_message(e));

@@ -36,10 +36,10 @@ void provision_record_removal(const struct fs_port *fs);
 enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg);
 
 /* Creates the data directory of a single-node cluster with an optional invitation. Appends the
- * node's key hash, if any, to keys. Errors: EXISTS if already initialized; IO, NO_SPACE,
+ * node's key hash, if any, to key_hash. Errors: EXISTS if already initialized; IO, NO_SPACE,
  * INVALID. */
 enum err provision_cluster(const struct config *config,
-                           const struct membership_invitation *invitation, struct buffer *keys,
+                           const struct membership_invitation *invitation, struct buffer *key_hash,
                            struct errmsg *errmsg);
 
 /* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, a
