@@ -37,8 +37,7 @@ static const struct operation {
     {"runs", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
 };
 
-/* Argument names, in the order of fields[]. The permission "submit" may set only those up to KEEP.
- * The later ones, and any that are not listed, are privileged. */
+/* The arguments that this file knows. */
 enum field {
     QUEUE,
     KIND,
@@ -58,9 +57,28 @@ enum field {
     ARGV,
     FIELDS
 };
-static const char *const fields[FIELDS] = {
-    "queue", "kind", "args",  "packed_args", "json_bytes", "delay_ms", "at_ms",  "key",
-    "keep",  "id",   "state", "slot",        "user",       "owner",    "policy", "argv"};
+
+static const struct {
+    const char *name;
+    bool submitter_may_set; /* Otherwise the field is privileged, as is any unknown one. */
+} fields[FIELDS] = {
+    [QUEUE] = {.name = "queue", .submitter_may_set = true},
+    [KIND] = {.name = "kind", .submitter_may_set = true},
+    [ARGS] = {.name = "args", .submitter_may_set = true},
+    [PACKED_ARGS] = {.name = "packed_args", .submitter_may_set = true},
+    [JSON_BYTES] = {.name = "json_bytes", .submitter_may_set = true},
+    [DELAY] = {.name = "delay_ms", .submitter_may_set = true},
+    [AT] = {.name = "at_ms", .submitter_may_set = true},
+    [KEY] = {.name = "key", .submitter_may_set = true},
+    [KEEP] = {.name = "keep", .submitter_may_set = true},
+    [ID] = {.name = "id"},
+    [STATE] = {.name = "state"},
+    [SLOT] = {.name = "slot"},
+    [USER] = {.name = "user"},
+    [OWNER] = {.name = "owner"},
+    [POLICY] = {.name = "policy"},
+    [ARGV] = {.name = "argv"},
+};
 
 struct arguments {
     bool has[FIELDS];
@@ -83,30 +101,37 @@ static const struct operation *find_operation(const struct machine_request *q)
 static size_t find_field(struct bytes name)
 {
     size_t field = 0;
-    while (field < FIELDS && !bytes_is(name, fields[field])) {
+    while (field < FIELDS && !bytes_is(name, fields[field].name)) {
         field++;
     }
     return field;
 }
 
-/* Errors: INVALID if the state machine could see other values than this function does. */
+/* Finds the known fields. A value other than a map has none; validating it is left to the state
+ * machine. Errors: INVALID if the state machine could see other values than this function does. */
 static enum err read_arguments(struct bytes encoded, struct arguments *a, struct errmsg *errmsg)
 {
     struct reader r = reader_of(encoded);
     *a = (struct arguments){0};
-    for (uint32_t left = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0; left > 0; left--) {
+    if (reader_peek(&r) != WIRE_MAP) {
+        return ERR_OK;
+    }
+    for (uint32_t left = read_map(&r); left > 0; left--) {
         const struct bytes name = read_str_or_bin(&r, SIZE_MAX);
         const struct bytes encoded_value = read_raw(&r);
         struct reader value = reader_of(encoded_value);
         const size_t field = find_field(name);
-        if (r.err != ERR_OK || (field < FIELDS && a->has[field])) {
+        const bool is_known = field < FIELDS;
+        if (r.err != ERR_OK || (is_known && a->has[field])) {
             return err_format(errmsg, ERR_INVALID, "argument names must be distinct strings");
         }
-        a->has_privileged_field |= field > KEEP;
+        if (!is_known || !fields[field].submitter_may_set) {
+            a->has_privileged_field = true;
+        }
         if (field == ARGV) {
             a->argv = encoded_value;
         }
-        if (field < FIELDS) {
+        if (is_known) {
             a->has[field] = true;
             a->text[field] = read_str_or_bin(&value, SIZE_MAX);
         }
@@ -121,8 +146,8 @@ static enum err check_packed_args(struct bytes packed, struct errmsg *errmsg)
     enum { VALUES_MAX = 1 << 16, LEVELS_MAX = 16 };
     struct reader r = reader_of(packed);
     const struct extent extent = read_extent(&r);
-    /* The limit applies to values, and an empty table at the last level adds a level without
-     * any. */
+    /* A value may be inside LEVELS_MAX tables. If that value is itself an empty table,
+     * extent.levels counts it as one more level. */
     if (reader_end(&r) != ERR_OK || extent.levels > LEVELS_MAX + 1) {
         return err_format(
             errmsg, ERR_INVALID,
@@ -197,6 +222,8 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
             return e;
         }
     }
+    /* An unlisted operation is internal to the nodes. So is defining a kind, which a submission
+     * does if it has a policy. */
     if (o == NULL || a.has[POLICY]) {
         return user_require(u, "admin", (struct bytes){0}, errmsg);
     }
@@ -209,6 +236,33 @@ static void add_phrase(struct buffer *out, const char *phrase, struct bytes name
     if (name.size > 0) {
         buffer_add_format(out, "%s", phrase);
         buffer_add_bytes(out, name);
+    }
+}
+
+/* Appends the object of an operation's verb: " the run ID", " KIND" or " the STATE runs of
+ * KIND", without the parts that are not given. */
+static void describe_target(const struct arguments *a, struct buffer *out)
+{
+    const struct bytes id = a->text[ID], kind = a->text[KIND], state = a->text[STATE];
+    if (id.size > 0) {
+        add_phrase(out, " the run ", id);
+    } else if (kind.size > 0 && state.size == 0) {
+        add_phrase(out, " ", kind);
+    } else {
+        add_phrase(out, " the ", state);
+        buffer_add_format(out, " runs");
+        add_phrase(out, " of ", kind);
+    }
+}
+
+/* Appends "QUEUE/ID" for a run, "QUEUE/KIND" for a kind, or else "QUEUE". */
+static void format_subject(const struct arguments *a, struct buffer *out)
+{
+    buffer_add_bytes(out, a->text[QUEUE]);
+    if (a->text[ID].size > 0) {
+        add_phrase(out, "/", a->text[ID]);
+    } else {
+        add_phrase(out, "/", a->text[KIND]);
     }
 }
 
@@ -227,8 +281,7 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     if (is_local_login(u, a.text[USER])) {
         out->login = a.text[USER];
     }
-    buffer_add_bytes(&out->subject, a.text[QUEUE]);
-    add_phrase(&out->subject, "/", a.text[a.text[ID].size > 0 ? ID : KIND]);
+    format_subject(&a, &out->subject);
 
     /* For example, "canceled the run ID", "purged the failed runs of KIND" or "paused KIND". */
     struct buffer *text = &out->description;
@@ -236,14 +289,8 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     if (bytes_is(q->name, "submit") && a.has[ARGV]) {
         buffer_add_format(text, " an arbitrary command");
         e = admin_action_set_detail(out, "command", a.argv, " ", errmsg);
-    } else if (a.text[ID].size > 0) {
-        add_phrase(text, " the run ", a.text[ID]);
-    } else if (a.text[STATE].size > 0 || a.text[KIND].size == 0) {
-        add_phrase(text, " the ", a.text[STATE]);
-        buffer_add_format(text, " runs");
-        add_phrase(text, " of ", a.text[KIND]);
     } else {
-        add_phrase(text, " ", a.text[KIND]);
+        describe_target(&a, text);
     }
     add_phrase(text, " in the queue ", a.text[QUEUE]);
     return e;
