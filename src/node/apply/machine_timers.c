@@ -2,15 +2,18 @@
  * command at the requested time. A new leader polls again, so wake-ups survive failover. State
  * machines must use the entry's timestamp to ignore early or duplicate wake-ups.
  *
+ * A state machine that the leader has woken gets a throttle, which enforces a pause before its
+ * next wake-up. Wake commands from clients do not create one.
+ *
  * Cluster time is persisted only in log entries. While any expiration is pending, the leader
  * appends at least one entry per minute, which bounds the time lost in a full cluster restart. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
-#include "wire/writer.h"
 
 enum {
     RETRY_US = 1000000,           /* Retry interval for an unapplied wake command. */
@@ -21,6 +24,8 @@ enum {
     MAINTENANCE_SPEEDUP = 32,     /* Divides the pause per instruction after a maintenance step. */
     CONSECUTIVE_WAKES_MAX = 1000, /* Consecutive wake-ups before a warning. */
 };
+
+static const char wake_payload[] = "\x91\xa4wake"; /* ["wake"] in MessagePack */
 
 void machine_timers_init(struct node *n)
 {
@@ -40,12 +45,19 @@ static void clear_timers(struct machine_timers *t)
     t->earliest_us = t->record_us = UINT64_MAX;
 }
 
+static void copy_name(const char *machine, char out[MACHINE_NAME_BYTES_MAX + 1])
+{
+    const size_t size = strlen(machine);
+    ASSERT(size <= MACHINE_NAME_BYTES_MAX);
+    memcpy(out, machine, size + 1);
+}
+
 static struct wake *add_timer(struct machine_timers *t, const char *machine)
 {
     ARRAY_MAKE_ROOM(t->list, t->count, t->capacity, 4);
     struct wake *wake = &t->list[t->count++];
     *wake = (struct wake){.due_us = UINT64_MAX};
-    memcpy(wake->machine, machine, sizeof wake->machine);
+    copy_name(machine, wake->machine);
     return wake;
 }
 
@@ -62,15 +74,16 @@ static void set_due_time(struct machine_timers *t, struct wake *wake, uint64_t d
  * heartbeats. */
 static void invalidate_timers(struct machine_timers *t, uint64_t now_us)
 {
-    size_t count = t->count;
-    clear_timers(t);
-    for (size_t i = 0; i < count; i++) {
-        if (t->list[i].failed && now_us < t->list[i].due_us) {
-            t->list[t->count] = t->list[i];
-            set_due_time(t, &t->list[t->count], t->list[i].due_us);
-            t->count++;
+    size_t kept = 0;
+    t->earliest_us = t->record_us = UINT64_MAX;
+    for (size_t i = 0; i < t->count; i++) {
+        const struct wake *wake = &t->list[i];
+        if (wake->failed && now_us < wake->due_us) {
+            t->earliest_us = min_u64(t->earliest_us, wake->due_us);
+            t->list[kept++] = *wake;
         }
     }
+    t->count = kept;
 }
 
 /* Returns true if wake() recently failed for this version of the state machine. */
@@ -96,15 +109,25 @@ static struct wake_throttle *find_throttle(const struct machine_timers *t, struc
     return NULL;
 }
 
+/* Gives a state machine a throttle, unless it has one. */
+static void ensure_throttle(struct machine_timers *t, const char *machine)
+{
+    if (find_throttle(t, bytes_of_string(machine)) != NULL) {
+        return;
+    }
+    t->throttles = alloc_resize(t->throttles, t->throttles_count + 1, sizeof *t->throttles);
+    struct wake_throttle *throttle = &t->throttles[t->throttles_count++];
+    *throttle = (struct wake_throttle){0};
+    copy_name(machine, throttle->machine);
+}
+
 /* Starts the pause that follows a wake command. The pause grows with the cost of the command. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
                             const struct errmsg *errmsg)
 {
-    static const char wake[] = "\x91\xa4wake"; /* ["wake"] in MessagePack */
     struct machine_timers *t = &n->machine_timers;
-    struct wake_throttle *throttle =
-        t->throttles_count > 0 ? find_throttle(t, command->machine) : NULL;
-    if (throttle == NULL || !bytes_equal(command->payload, bytes_of_string(wake))) {
+    struct wake_throttle *throttle = find_throttle(t, command->machine);
+    if (throttle == NULL || !bytes_equal(command->payload, bytes_of_string(wake_payload))) {
         return;
     }
     uint64_t now_us = node_now(n);
@@ -141,6 +164,17 @@ static bool depends_on_wall_clock(struct node *n, size_t i, struct machine_posit
     return !machines_wake(n->machines, i, &now, &other_ms, &ignored) || other_ms != in_ms;
 }
 
+/* Reports an error of wake(), and adds a timer for the retry. */
+static void record_failure(struct node *n, const struct machine_info *info, struct errmsg *errmsg)
+{
+    struct machine_timers *t = &n->machine_timers;
+    machine_errors_add(n, bytes_of_string(info->name), errmsg);
+    struct wake *retry = add_timer(t, info->name);
+    retry->version = info->version;
+    retry->failed = true;
+    set_due_time(t, retry, node_now(n) + FAILED_US);
+}
+
 /* Calls wake() of state machine i, and adds a timer for the requested time or for the failure. */
 static void poll_machine(struct node *n, size_t i, const struct machine_info *info)
 {
@@ -152,12 +186,9 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
                                          .wall_ms = node_agreed_wall_ms(n, node_now(n))};
     int64_t in_ms;
     bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
-    if (errmsg.text[0] != '\0') {
-        machine_errors_add(n, bytes_of_string(info->name), &errmsg);
-        struct wake *failed = add_timer(t, info->name);
-        failed->version = info->version;
-        failed->failed = true;
-        set_due_time(t, failed, node_now(n) + FAILED_US);
+    const bool has_raised_error = errmsg.text[0] != '\0';
+    if (has_raised_error) {
+        record_failure(n, info, &errmsg);
     }
     /* While the leader's wall clock is disputed, work that depends on it gets no timer until the
      * poll that follows the dispute. Work that goes by cluster time, such as the expiration of
@@ -179,7 +210,7 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
 static bool can_poll(const struct node *n, raft_term term)
 {
     return node_is_leader(n) && n->hook_events.ready_term == term && !n->apply.failed &&
-           n->ports.page->crashes.wakes == 0;
+           !guardian_page_has_wake_crash(n->ports.page);
 }
 
 void machine_timers_round(struct node *n)
@@ -218,33 +249,16 @@ void machine_timers_round(struct node *n)
     }
 }
 
-/* Creates a throttle when the leader wakes a state machine. Wake commands from clients do not
- * create one. */
-static void add_throttle(struct machine_timers *t, const char *machine)
-{
-    if (find_throttle(t, bytes_of_string(machine)) != NULL) {
-        return;
-    }
-    t->throttles = alloc_resize(t->throttles, t->throttles_count + 1, sizeof *t->throttles);
-    struct wake_throttle *throttle = &t->throttles[t->throttles_count++];
-    *throttle = (struct wake_throttle){0};
-    memcpy(throttle->machine, machine, strlen(machine));
-}
-
 static void propose_wake(struct node *n, const char *machine)
 {
-    add_throttle(&n->machine_timers, machine);
-    struct buffer payload = {0};
-    write_array(&payload, 1);
-    write_text(&payload, "wake");
+    ensure_throttle(&n->machine_timers, machine);
     const struct proposal q = {
         .kind = ENTRY_COMMAND,
         .machine = bytes_of_string(machine),
-        .payload = {buffer_bytes(&payload)},
+        .payload = {bytes_of_string(wake_payload)},
         .timeout_us = RETRY_US,
     };
     proposals_add(n, &q);
-    buffer_close(&payload);
 }
 
 void machine_timers_tick(struct node *n, uint64_t now_us)

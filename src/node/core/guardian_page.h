@@ -18,6 +18,11 @@ static inline void guardian_page_update_work(struct guardian_page *page, uint64_
 {
     atomic_store_explicit(&page->work, work, memory_order_relaxed);
 }
+/* Returns true if the guardian has recorded a crash in the wake() function of a state machine. */
+static inline bool guardian_page_has_wake_crash(const struct guardian_page *page)
+{
+    return page->crashes.wakes > 0;
+}
 /* These publish this node's ID, and the IDs, names and addresses of the other members. */
 void guardian_page_write_identity(struct node *n);
 void guardian_page_write_peers(struct node *n);
