@@ -1,6 +1,6 @@
 -- mk.unstable: helpers for bundled scripts only. Nothing here is covered by COMPATIBILITY.md, so a copy of
 -- a bundled script must be made again after an upgrade. A function that is taken from another module is
--- described there.
+-- described there. A `require` inside a function delays loading a module until a script needs it.
 local callback = require "moonkeeper.util.callback"
 local checked_file = require "moonkeeper.work.checked_file"
 local claims = require "moonkeeper.work.claims"
@@ -8,9 +8,12 @@ local config = require "moonkeeper.api.config"
 local containers = require "moonkeeper.work.containers"
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
+local health = require "moonkeeper.api.health"
 local job = require "moonkeeper.work.job"
+local lease_defaults = require "moonkeeper.api.lease.defaults"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local private_output = require "moonkeeper.util.private_output"
 local program = require "moonkeeper.work.program"
 local successors = require "moonkeeper.util.successors"
 local trial = require "moonkeeper.api.health.trial"
@@ -30,7 +33,7 @@ local unstable = {
     replace_with_source = config.replace_with_source,
     redact = core.public_error,
   },
-  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.api.health").publish },
+  health = { is_rejected = trial.is_rejected, publish = health.publish },
   http = {},
   job = {
     fields = job.fields,
@@ -57,8 +60,8 @@ local unstable = {
     read_control = controls.read,
   },
   lead = {},
-  lease = { defaults = require "moonkeeper.api.lease.defaults" },
-  private_output = require "moonkeeper.util.private_output",
+  lease = { defaults = lease_defaults },
+  private_output = private_output,
   queue = {},
   singleton = {},
   successors = successors,
@@ -118,9 +121,9 @@ end
 
 --- Adds work that no operator can stop to the work registry, so that it counts in the trial of a new
 --- version, and reports a problem while the host does not allow its account.
---- Returns a function that undoes both.
----@param work work_registry.Work This function adds is_stopped (has an operator stopped the work?) and
---- has_orders (has the node read the operators' commands, so that it can tell?).
+--- Returns a function that undoes both. The table `work` itself becomes the work_registry.Work, so this
+--- function sets its fields `is_stopped` and `has_orders`.
+---@param work { id: string, title: string, placement: mk.Placement, is_down: function?, judge: function? }
 function unstable.job.declare(work)
   function work.is_stopped()
     return false
@@ -136,6 +139,12 @@ function unstable.job.declare(work)
   end
 end
 
+--- Returns { node, app, remains } for the kept singletons whose names begin with `prefix`, by the rest of the
+--- name. See unstable.singleton.keep().
+function unstable.singleton.list_kept(prefix)
+  return require("moonkeeper.singleton.reservation").list_kept(prefix)
+end
+
 --- Lets the current task and its future children run between long computations, as lease renewals do.
 function unstable.task.set_urgent()
   core.set_urgent(core.current(), URGENT)
@@ -146,7 +155,7 @@ function unstable.task.wait_children()
   core.join_children()
 end
 
--- The remaining functions expose private methods, which `moonkeeper lint` would reject.
+-- ---- private methods, whose direct use `moonkeeper lint` would reject ----------------------------
 
 --- Raises an error if this node has lost the leadership that `lead` represents.
 function unstable.lead.check(lead)
@@ -174,6 +183,7 @@ function unstable.lease.wait_renewal(lease, ms)
 end
 
 --- Replaces the functions that give the queue's runs their names, environment, metrics, events and problems.
+---@param hooks table Has any of the fields of the schema HOOKS in queue.lua.
 function unstable.queue.set_hooks(queue, hooks)
   return queue:set_hooks(hooks)
 end
@@ -195,6 +205,8 @@ function unstable.queue.on_behalf_of(queue, parent)
 end
 
 --- Moves a kind's position in its schedule, and records the runs for the times that it has passed.
+--- Returns the kind's record, or nil and an error. Queue:advance() in queue.lua describes each field.
+---@param change table { version, cursor, slots, omitted, forget_after, expire, fence }
 function unstable.queue.advance(queue, kind, change)
   return queue:advance(kind, change)
 end
@@ -242,17 +254,12 @@ function unstable.singleton.excuse_checks(singleton, may_stay)
   return singleton:excuse_checks(may_stay)
 end
 
---- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node. If
---- find_remains() returns a list of names, the other nodes wait for this one for up to `ttl_ms`. Returns that
---- list, or nil if they do not wait.
+--- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node: the other
+--- nodes wait for this one for up to `ttl_ms`.
+---@param find_remains fun(): string[]? Names what the work leaves behind. If it returns nil, no node waits.
+---@return string[]? remains That list, or nil if the other nodes do not wait.
 function unstable.singleton.keep(singleton, find_remains)
   return singleton:keep(find_remains)
-end
-
---- Returns { node, app, remains } for the kept singletons whose names begin with `prefix`, by the rest of the
---- name. `remains` is the result of find_remains().
-function unstable.singleton.list_kept(prefix)
-  return require("moonkeeper.singleton.reservation").list_kept(prefix)
 end
 
 --- Sets the name and the remedy in the warning about a node that fails the health check.

@@ -17,8 +17,6 @@ local kv = {
   retry = subscription.retry,
 }
 
--- The tables below give the Lua type of each option, or true for any type.
-
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)
   for name, kind in pairs(base) do
@@ -27,21 +25,7 @@ local function extend(base, extra)
   return extra
 end
 
--- These options are passed to the state machine as arguments. All other options apply to the proposal or read
--- request itself.
-local machine_arguments = {
-  if_version = "number",
-  lease = true,
-  previous = "boolean",
-  keep_lease = "boolean",
-  limit = "number",
-  compare = "table",
-  otherwise = "table",
-  reserve = "boolean",
-  revision = "number",
-  after = "string",
-  keys_only = "boolean",
-}
+-- The options of each function, with their Lua types. `true` accepts any type.
 local write_options = extend(options.propose, { if_version = "number", previous = "boolean" })
 local set_options =
   extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
@@ -55,48 +39,68 @@ local count_options =
 local list_options =
   extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
 
+-- These options are passed to the state machine as arguments. All other options apply to the proposal or read
+-- request itself.
+local is_machine_argument = {
+  if_version = true,
+  lease = true,
+  previous = true,
+  keep_lease = true,
+  limit = true,
+  compare = true,
+  otherwise = true,
+  reserve = true,
+  revision = true,
+  after = true,
+  keys_only = true,
+}
+
 local function check_key(key)
   if type(key) ~= "string" then
     error("key must be a string, got " .. type(key), 3)
   end
 end
 
--- Adds the options that are meant for the state machine to `args`. Returns `args` and the remaining options,
--- which become the last two arguments of raft.propose() or request_range().
-local function split_options(opts, args)
-  local proposal = {}
+-- Returns the ID of a lease object. Any other value is returned unchanged.
+local function unwrap_lease(lease)
+  if type(lease) == "table" and lease.id then
+    return lease.id
+  end
+  return lease
+end
+
+-- Copies the options that are meant for the state machine into `args`, where they override any defaults.
+-- Returns the remaining options, which apply to the request.
+local function distribute_options(opts, args)
+  local request_opts = {}
   for name, value in pairs(opts or {}) do
     if name == "lease" then
-      args[name] = type(value) == "table" and value.id or value
-    elseif machine_arguments[name] then
+      args.lease = unwrap_lease(value)
+    elseif is_machine_argument[name] then
       args[name] = value
     else
-      proposal[name] = value
+      request_opts[name] = value
     end
   end
-  return args, proposal
+  return request_opts
 end
 
--- Lets the writes of a subscription handler use *reserved space* by default, which is an allowance beyond the
--- storage quota for small bookkeeping records. Otherwise, a full backlog or quota would prevent the handler
--- from finishing the batch that frees the space. Returns `args`.
-local function allow_reserved_space(args)
-  args.reserve = subscription.is_in_handler()
-  return args
+-- Returns the default of the option `reserve`, which lets a write use an allowance beyond the storage quota
+-- for small bookkeeping records. A subscription handler gets it, because a full backlog or quota would
+-- otherwise prevent the handler from finishing the batch that frees the space.
+local function default_reserve()
+  return subscription.is_in_handler()
 end
 
--- Adds a key range to args: either a prefix or the half-open interval {from =, to =}.
-local function add_range(keys, args)
+-- Returns the arguments that select a key range: either a prefix or the half-open interval {from =, to =}.
+local function range_arguments(keys)
   if type(keys) == "table" then
     names.check_options(keys, { from = "string", to = "string" }, 3)
-    args.from = keys.from or ""
-    args.to = keys.to
+    return { from = keys.from or "", to = keys.to }
   elseif type(keys) == "string" then
-    args.prefix = keys
-  else
-    error("key range must be a prefix or {from = , to = }, got " .. type(keys), 3)
+    return { prefix = keys }
   end
-  return args
+  error("key range must be a prefix or {from = , to = }, got " .. type(keys), 3)
 end
 
 local function request_range(args, opts)
@@ -105,7 +109,9 @@ end
 
 -- Equivalent to the "get" query, but reads at the revision given in opts.
 local function get_at_revision(key, opts)
-  local page, err = request_range(split_options(opts, { key = key }))
+  local args = { key = key }
+  local request_opts = distribute_options(opts, args)
+  local page, err = request_range(args, request_opts)
   if not page then
     return nil, err
   end
@@ -144,17 +150,23 @@ local function drop_null_previous(result, ...)
   return result, ...
 end
 
+-- Stores a value. Returns the result of the command, or nil and an error. With opts.previous, the result
+-- has the replaced record, if any, in `previous`.
 function kv.set(key, value, opts)
   check_key(key)
   names.check_options(opts, set_options, 2)
-  local args = allow_reserved_space { key = key, value = value }
-  return drop_null_previous(raft.propose("kv", "set", split_options(opts, args)))
+  local args = { key = key, value = value, reserve = default_reserve() }
+  local request_opts = distribute_options(opts, args)
+  return drop_null_previous(raft.propose("kv", "set", args, request_opts))
 end
 
+-- Deletes a key. Returns the result of the command, or nil and an error. opts.previous is as in kv.set().
 function kv.delete(key, opts)
   check_key(key)
   names.check_options(opts, write_options, 2)
-  return drop_null_previous(raft.propose("kv", "delete", split_options(opts, { key = key })))
+  local args = { key = key }
+  local request_opts = distribute_options(opts, args)
+  return drop_null_previous(raft.propose("kv", "delete", args, request_opts))
 end
 
 -- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits.
@@ -163,8 +175,9 @@ function kv.create(prefix, value, opts)
     error("prefix must be a string, got " .. type(prefix), 2)
   end
   names.check_options(opts, create_options, 2)
-  local args = allow_reserved_space { prefix = prefix, value = value }
-  return raft.propose("kv", "create", split_options(opts, args))
+  local args = { prefix = prefix, value = value, reserve = default_reserve() }
+  local request_opts = distribute_options(opts, args)
+  return raft.propose("kv", "create", args, request_opts)
 end
 
 -- Requires the "programs" permission for writes under a prefix.
@@ -181,7 +194,9 @@ end
 -- Deletes a key range. The result lists the keys in `deleted` and sets `more` if any remain.
 function kv.delete_range(keys, opts)
   names.check_options(opts, delete_range_options, 2)
-  return raft.propose("kv", "delete_range", split_options(opts, add_range(keys, {})))
+  local args = range_arguments(keys)
+  local request_opts = distribute_options(opts, args)
+  return raft.propose("kv", "delete_range", args, request_opts)
 end
 
 -- Returns a copy of the operations with lease objects replaced by their IDs. `level` is the stack level
@@ -195,16 +210,13 @@ local function normalize_ops(ops, level)
     if op.fence ~= nil then
       error("txn: a fence applies to the whole transaction: txn(ops, { fence = holder })", level)
     end
-    if type(op.lease) == "table" or op.op == "txn" then
+    local may_hold_lease_object = type(op.lease) == "table" or op.op == "txn"
+    if may_hold_lease_object then -- The caller's table must not change.
       local copy = {}
       for name, value in pairs(op) do
         copy[name] = value
       end
-      if type(op.lease) == "table" and op.lease.id then
-        copy.lease = op.lease.id
-      else
-        copy.lease = op.lease
-      end
+      copy.lease = unwrap_lease(op.lease)
       if op.ops then
         copy.ops = normalize_ops(op.ops, level + 1)
       end
@@ -234,11 +246,12 @@ function kv.txn(ops, opts)
     error("txn(ops): ops must be a list of operations", 2)
   end
   names.check_options(opts, txn_options, 2)
-  local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops, 3) })
+  local args = { ops = normalize_ops(ops, 3), reserve = default_reserve() }
+  local request_opts = distribute_options(opts, args)
   if args.otherwise then
     args.otherwise = normalize_ops(args.otherwise, 3)
   end
-  local result, err = raft.propose("kv", "txn", args, proposal)
+  local result, err = raft.propose("kv", "txn", args, request_opts)
   if not result then
     return nil, err
   end
@@ -265,14 +278,15 @@ end
 -- {revision, more}.
 function kv.list(keys, opts)
   names.check_options(opts, list_options, 2)
-  local args, read_opts = split_options(opts, add_range(keys, {}))
+  local args = range_arguments(keys)
+  local request_opts = distribute_options(opts, args)
   if args.limit then
     args.limit = math.tointeger(args.limit)
     if not args.limit or args.limit < 1 then
       error("limit must be a positive integer", 2)
     end
   end
-  local range <close>, err = cursor.open(args, request_timeout.apply(read_opts))
+  local range <close>, err = cursor.open(args, request_timeout.apply(request_opts))
   if not range then
     return nil, err
   end
@@ -300,7 +314,10 @@ end
 -- Returns the number of keys in a range.
 function kv.count(keys, opts)
   names.check_options(opts, count_options, 2)
-  local page, err = request_range(split_options(opts, add_range(keys, { count_only = true })))
+  local args = range_arguments(keys)
+  args.count_only = true
+  local request_opts = distribute_options(opts, args)
+  local page, err = request_range(args, request_opts)
   if not page then
     return nil, err
   end

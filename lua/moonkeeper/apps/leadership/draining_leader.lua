@@ -118,7 +118,7 @@ function draining_leader.hand_over()
     return
   end
   -- A repeated attempt keeps the first list, because a failed transfer interrupts the work too.
-  handover = handover or { work = failing_work.list_proven() }
+  handover = handover or { work = failing_work.list_running_without_streak() }
   local has_other_leader <const> = false
   report_handover(has_other_leader)
   -- The rotation lists the voters that were tried after earlier failures, and a transfer to one of those is

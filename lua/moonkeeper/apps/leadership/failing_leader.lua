@@ -30,7 +30,7 @@ local situation -- The result of describe_situation() when that backoff began.
 
 --- Records in the rotation whether anything fails on this leader, and informs the followers.
 function failing_leader.update_rotation()
-  rotation.update(lacks_app or failing_work.has_failed_here())
+  rotation.update(lacks_app or failing_work.has_any_failed_here())
   sharing.share()
 end
 

@@ -1,14 +1,21 @@
 -- Follows the leader-only work that is failing, and reports it.
 --
--- A tenure is one execution of such work. A failure begins a streak, which ends when a tenure has returned or
--- has stayed up. A streak that has lasted for 10 s is an error. Work counts as healthy until a retry of it
--- has failed on this leader, so that the failures of other work cannot interrupt its recovery.
+-- Terms:
+--
+--   tenure    one execution of such work
+--   streak    begins with a failure, and ends when the work has recovered
+--   recover   to have a tenure that returns, or that runs for the streak's `stable_ms`
+--   futile    a tenure that has failed without achieving anything; see work/stability.lua
+--   down      work whose streak has lasted for DOWN_MS, which is reported as an error
+--   healthy   work of which no retry has failed on this leader. The failures of other work must not
+--             interrupt it, even while it is still recovering.
 --
 -- A `work` is an element of host.leader_work(). These of its fields give its state on this node:
 --
---   running_ms     the age of a tenure that is in progress
---   done_ms        the age of a tenure whose function has returned
---   failed_ms      when a tenure last failed; `worked_ms` is the length of that tenure
+--   running_ms     duration: the age of a tenure that is in progress
+--   done_ms        duration: the age of a tenure whose function has returned
+--   worked_ms      duration: the length of the last failed tenure
+--   failed_ms      instant: when that tenure failed
 --   has_released   the work has given up the leadership itself, which counts as a failure
 --   has_stopped    the work is not retried on this node
 --   steps_down     the work asks that its failure move the leadership
@@ -21,7 +28,7 @@ local restart_loops = require "moonkeeper.apps.leadership.restart_loops"
 local stability = require "moonkeeper.work.stability"
 
 local REPORT_OVERLAP_MS = 1000 -- see adopt()
-local ERROR_MS = 10000 -- A streak of this length is an error.
+local DOWN_MS = 10000
 -- A node that does not lead keeps the streaks for this time after it has led or has received them. They thus
 -- survive an election, but a much later leadership starts without them.
 local HANDOVER_MS = 15000
@@ -34,8 +41,8 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try 
 ---@field error string Message of the last failure.
 ---@field worked_ms integer Length of the last failed tenure.
 ---@field was_released boolean True if that tenure has released the leadership.
----@field stable_ms integer Time after which a tenure has stayed up.
----@field is_down boolean? True once the streak is an error.
+---@field stable_ms integer How long a tenure must run to count as a recovery.
+---@field is_down boolean? True once the work is down.
 
 ---@class failing_work.Tenure A tenure that has failed on this node.
 ---@field failed_ms integer
@@ -53,23 +60,28 @@ local active_ms = 0 -- the last time at which this node was the leader or receiv
 
 -- ---- the state of work ---------------------------------------------------------------------------
 
--- Returns the elements of host.leader_work() by key.
-local function index_work()
+-- Work that has released the leadership before can do so again after its function has returned. The return
+-- is then no proof of a recovery, so the work counts as still running.
+local function discount_return(work, streak)
+  if work.done_ms and streak and streak.was_released then
+    work.running_ms = work.done_ms
+    work.done_ms = nil
+  end
+end
+
+-- Returns the elements of host.leader_work() by key, as corrected by discount_return().
+local function assess_work()
   local by_key = {}
   for _, work in ipairs(host.leader_work()) do
     local key = work.app .. "/" .. work.name
-    -- Work that has released the leadership before can do so again after its function has returned. The
-    -- return is then no proof of a recovery, so the work counts as still running.
-    if work.done_ms and streaks[key] and streaks[key].was_released then
-      work.running_ms = work.done_ms
-      work.done_ms = nil
-    end
+    discount_return(work, streaks[key])
     by_key[key] = work
   end
   return by_key
 end
 
--- Returns false if the work has no streak, or has only inherited one from the previous leader.
+-- Returns true if a tenure of the work's current streak has failed on this node. An inherited streak is a
+-- new table (see adopt()), to which no tenure refers yet.
 local function has_failed_here(key)
   return last_tenures[key] ~= nil and last_tenures[key].streak == streaks[key]
 end
@@ -99,7 +111,7 @@ function failing_work.has_streak(key)
 end
 
 --- Returns true if any work has failed on this leader and has not recovered.
-function failing_work.has_failed_here()
+function failing_work.has_any_failed_here()
   for key in pairs(streaks) do
     if has_failed_here(key) then
       return true
@@ -111,7 +123,7 @@ end
 --- Returns the key of healthy work that a transfer would interrupt, or nil.
 ---@param ignored_key string?
 function failing_work.find_healthy(ignored_key)
-  local all = index_work()
+  local all = assess_work()
   for _, key in ipairs(names.sorted_keys(all)) do
     if key ~= ignored_key and loses_by_moving(all[key]) and not has_retry_failed_here(key) then
       return key
@@ -121,20 +133,20 @@ function failing_work.find_healthy(ignored_key)
 end
 
 --- Returns the sorted keys of the work that a transfer would interrupt, and that runs without a streak.
-function failing_work.list_proven()
-  local proven = {}
-  for key, work in pairs(index_work()) do
+function failing_work.list_running_without_streak()
+  local keys = {}
+  for key, work in pairs(assess_work()) do
     if work.running_ms and loses_by_moving(work) and not streaks[key] then
-      proven[key] = true
+      keys[key] = true
     end
   end
-  return names.sorted_keys(proven)
+  return names.sorted_keys(keys)
 end
 
 --- Returns the work that awaits a retry on this leader. A tenure in progress may well succeed.
 ---@return leadership.Failure[]
 function failing_work.list_failures()
-  local all = index_work()
+  local all = assess_work()
   local failures = {}
   for _, key in ipairs(names.sorted_keys(streaks)) do
     local work = all[key]
@@ -148,7 +160,7 @@ function failing_work.list_failures()
           streaks[key].error
         ),
         was_retried = has_retry_failed_here(key),
-        is_lasting = streaks[key].is_down,
+        is_lasting = streaks[key].is_down, -- the name that rule.lua uses
         steps_down = work.steps_down,
       })
     end
@@ -161,7 +173,7 @@ end
 ---@return { key: string, app: string, is_down: boolean?, asks_to_move: boolean? }[]
 function failing_work.list_streaks()
   local list = {}
-  for key, work in pairs(index_work()) do
+  for key, work in pairs(assess_work()) do
     local streak = streaks[key]
     if streak then
       table.insert(list, {
@@ -197,7 +209,7 @@ local function report_failing(key, streak, neighbor)
   host.set_problem("leader_work_stopped", key, nil)
 end
 
--- Reports a streak that is an error. Work that asks for a move is not held back by any healthy neighbor.
+-- Reports work that is down. Work that asks for a move is not held back by any healthy neighbor.
 local function report_on_leader(key, streak, work)
   if work.has_stopped then
     report_stopped(key, streak)
@@ -235,14 +247,21 @@ local function describe_error(work)
   return message:match "^[^\n]*"
 end
 
--- A futile tenure continues the streak, and the failure of any other tenure begins a new one. A tenure is
--- futile if it was shorter than stability.LONG_MS (10 s), or if it mostly waited and failed after about the
--- same time as the one before. `required_ms` is then how long the next must last: 16 s after one of 8 s.
-local function count_failure(key, work)
+-- Returns whether the tenure that has just failed was futile, and how long the next must run to count as a
+-- recovery.
+local function judge_tenure(key, work)
   -- Either record has the length of the previous failed tenure. The streak's may come from another node.
   local previous = streaks[key] or last_tenures[key]
   local required_ms = stability.required_ms(work, previous and previous.worked_ms)
-  local was_futile = required_ms ~= nil
+  if not required_ms then
+    return false, stability.LONG_MS
+  end
+  return true, math.max(required_ms, stability.LONG_MS)
+end
+
+-- A futile tenure continues the streak, and the failure of any other tenure begins a new one.
+local function count_failure(key, work)
+  local was_futile, stable_ms = judge_tenure(key, work)
   if not was_futile then
     end_streak(key)
   end
@@ -253,7 +272,7 @@ local function count_failure(key, work)
   streak.error = describe_error(work)
   streak.worked_ms = work.worked_ms
   streak.was_released = work.has_released
-  streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
+  streak.stable_ms = stable_ms
   last_tenures[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
   revision = revision + 1
   if not was_futile and not work.has_released then
@@ -277,15 +296,15 @@ local function has_recovered(work, streak)
   return work.done_ms or running_ms >= streak.stable_ms
 end
 
--- Ends the streak if its work has recovered or no longer exists. Otherwise, reports it once it is an error.
+-- Ends the streak if its work has recovered or no longer exists. Otherwise, reports the work once it is down.
 local function update_streak(key, streak, work)
   if not work or has_recovered(work, streak) then
     end_streak(key)
     return
   end
-  -- A tenure in progress may well succeed, so only a failure makes the streak an error.
+  -- A tenure in progress may well succeed, so only a failure can mark the work as down.
   local is_idle = work.has_stopped or awaits_retry(key, work)
-  if is_idle and core.now_ms() - streak.since_ms >= ERROR_MS then
+  if is_idle and core.now_ms() - streak.since_ms >= DOWN_MS then
     streak.is_down = true
   end
   if streak.is_down then
@@ -295,7 +314,7 @@ local function update_streak(key, streak, work)
 end
 
 local function update_on_leader()
-  local all = index_work()
+  local all = assess_work()
   active_ms = core.now_ms()
   for key in pairs(last_tenures) do
     if not all[key] then
@@ -326,7 +345,7 @@ end
 
 --- Updates the streaks and problems, given core.status(). Returns true while there are any.
 function failing_work.update(status)
-  local has_loops = restart_loops.update(index_work)
+  local has_loops = restart_loops.update(assess_work)
   if status.leader_ready then
     update_on_leader()
   else
@@ -354,7 +373,8 @@ end
 function failing_work.adopt(received, sent_ms)
   local now_ms = core.now_ms()
   -- `moonkeeper status` asks one node after another, and could miss an error that moves between them. This
-  -- node therefore keeps its report for a moment after the new leader has taken over the streak.
+  -- node therefore keeps its report for a moment after the new leader has taken over the streak. A later
+  -- call clears the report, or else update_on_follower() does after HANDOVER_MS.
   for key in pairs(streaks) do
     if not received[key] or now_ms - reported_ms >= REPORT_OVERLAP_MS then
       end_streak(key)
@@ -369,7 +389,7 @@ end
 
 --- Returns true if the apps of this node define all of the work that has a streak.
 function failing_work.is_defined_here()
-  local all = index_work()
+  local all = assess_work()
   for key in pairs(streaks) do
     if not all[key] then
       return false

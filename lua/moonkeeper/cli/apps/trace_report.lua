@@ -4,6 +4,9 @@
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
+---@alias trace_report.Lanes table<string, integer> The number of each node's lane, by node ID.
+---@alias trace_report.Period { start_us: integer, end_us: integer } Both ends are included.
+
 local function fetch_events(add_note)
   local reply, err = cli.request("events", mk.null)
   if reply then
@@ -13,10 +16,12 @@ local function fetch_events(add_note)
   return {}
 end
 
--- Returns the changes of the nodes' states as { time, lane, state, reason, term }. `lanes` has the number of
--- each node's lane by its ID. A change before `start_us` is moved to that time, because it determines the
--- node's state at the start of the period. moonkeeper/apps/history/README.md describes the events.
-local function list_states(events, lanes, start_us)
+-- Returns the changes of the nodes' states, each as the array [time_us, lane, state, reason, term] that the
+-- page expects. A change before the period is moved to its start, because it determines the node's state
+-- at that time. moonkeeper/apps/history/README.md describes the events.
+---@param lanes trace_report.Lanes
+---@param period trace_report.Period
+local function list_states(events, lanes, period)
   local states = mk.array {}
   local current = {}
   local function set(event, id, state, reason)
@@ -25,7 +30,7 @@ local function list_states(events, lanes, start_us)
     end
     current[id] = state
     states[#states + 1] =
-      { math.max(event.time_ms * 1000, start_us), lanes[id], state, reason, event.term }
+      { math.max(event.time_ms * 1000, period.start_us), lanes[id], state, reason, event.term }
   end
   local function depose(event, id)
     if current[id] ~= "leader" then
@@ -54,44 +59,74 @@ local function list_states(events, lanes, start_us)
   return states
 end
 
--- `reader` is a trace.Reader, and add_note(text) adds to its notes. describe(action) returns the label of
--- an action and its source location.
-return function(reader, actions, describe, add_note)
+-- Returns the period that the page shows. It extends to the last action, whose time comes from a node's
+-- clock and can therefore be in this host's future.
+---@return trace_report.Period
+local function find_period(reader, actions)
+  local until_us = math.min(reader.until_ms, cli.now_ms()) * 1000
+  local since_us = reader.since_ms * 1000
+  if #actions == 0 then
+    return { start_us = math.max(until_us, since_us), end_us = until_us }
+  end
+  return {
+    start_us = math.max(actions[1].time_us, since_us),
+    end_us = math.max(until_us, actions[#actions].time_us),
+  }
+end
+
+local function list_events_until(events, end_us)
+  local selected = {}
+  for _, event in ipairs(events) do
+    if event.time_ms * 1000 <= end_us then
+      selected[#selected + 1] = event
+    end
+  end
+  return selected
+end
+
+local function action_item(action, lanes, describe)
+  local label, source = describe(action)
+  return {
+    node = lanes[action.node],
+    kind = action.kind,
+    start = action.time_us,
+    ["end"] = action.time_us + action.duration_us,
+    label = label,
+    source = source,
+    outcome = action.outcome,
+    isError = action.failed,
+  }
+end
+
+local function event_item(event, lanes)
+  return {
+    node = lanes[event.subject] or lanes[event.nodes[1]],
+    start = event.time_ms * 1000,
+    kind = event.severity == "info" and "event" or "problem",
+    label = event.message,
+  }
+end
+
+--- Fetches the cluster's events, and writes them with the actions to the file that --report names.
+---@param reader trace.Reader
+---@param actions table[] Sorted by time, earliest first.
+---@param describe fun(action: table): string, string Returns the label and the source location.
+---@param add_note fun(text: string) Adds to the reader's notes.
+local function write_report(reader, actions, describe, add_note)
+  local period = find_period(reader, actions)
   local lanes = {}
-  local items = mk.array {}
-  local events = {} -- all events up to the end of the period, from which the states follow
-  local end_us = math.min(reader.until_ms, cli.now_ms()) * 1000
-  local start_us = math.max(actions[1] and actions[1].time_us or end_us, reader.since_ms * 1000)
   for i, id in ipairs(reader.members) do
     lanes[id] = i
   end
+  local items = mk.array {}
   for i, action in ipairs(actions) do
-    local label, source = describe(action)
-    items[i] = {
-      node = lanes[action.node],
-      kind = action.kind,
-      start = action.time_us,
-      ["end"] = action.time_us + action.duration_us,
-      label = label,
-      source = source,
-      outcome = action.outcome,
-      isError = action.failed,
-    }
-    end_us = math.max(end_us, action.time_us)
+    items[i] = action_item(action, lanes, describe)
   end
-  for _, event in ipairs(fetch_events(add_note)) do
-    local time_us = event.time_ms * 1000
-    if time_us <= end_us then
-      events[#events + 1] = event
-    end
+  local events = list_events_until(fetch_events(add_note), period.end_us)
+  for _, event in ipairs(events) do
     local concerns_app = not event.app or event.app == reader.app
-    if concerns_app and time_us >= start_us and time_us <= end_us then
-      items[#items + 1] = {
-        node = lanes[event.subject] or lanes[event.nodes[1]],
-        start = time_us,
-        kind = event.severity == "info" and "event" or "problem",
-        label = event.message,
-      }
+    if concerns_app and event.time_ms * 1000 >= period.start_us then
+      items[#items + 1] = event_item(event, lanes)
     end
   end
   cli.write_timeline(reader.flags.report, {
@@ -100,10 +135,12 @@ return function(reader, actions, describe, add_note)
     cluster = {
       names = reader.members,
       nodes = #reader.members,
-      start_us = start_us,
-      end_us = end_us,
+      start_us = period.start_us,
+      end_us = period.end_us,
       items = items,
-      states = list_states(events, lanes, start_us),
+      states = list_states(events, lanes, period),
     },
   })
 end
+
+return write_report
