@@ -13,7 +13,9 @@
 --   cron.prefixes    runs that were started under another `prefix`
 --   cron.monitor     health problems, metrics and events, on every node
 --   cron.commands    the `moonkeeper cron` subcommands, which run in the client
---   cron.view        the records that those subcommands print
+--   cron.catalog     the jobs on which those subcommands operate
+--   cron.simulate    `moonkeeper cron simulate`
+--   cron.view        the records that the subcommands print
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local delegate = require "cron.delegate"

@@ -1,19 +1,16 @@
 -- The `moonkeeper cron` subcommands. They run in the client process.
 --
 -- Each job is a kind of a queue. The subcommands read and change that queue directly, without calling the
--- cron app. The ID of a slot's run is JOB/SLOT.
-local check = require "moonkeeper.cli.apps.check"
+-- cron app. The ID of a slot's run is JOB/SLOT. A `job` is a cron.ListedJob; see cron.catalog.
+local catalog = require "cron.catalog"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
-local Queue = require "moonkeeper.cli.queue"
-local references = require "moonkeeper.deploy.references"
+local simulate = require "cron.simulate"
 local stored = require "moonkeeper.util.stored"
 local view = require "cron.view"
 
-local DAY_MS = 24 * 3600 * 1000
 local YEAR_10000_MS = 253402300800000
-local DEFAULT_LIMIT = 1000 -- slots that `simulate` lists
 local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
 local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
 local PREFIX_FLAG = { "prefix", "PREFIX", "prefix of the app (default: cron)" }
@@ -29,179 +26,58 @@ local STYLES = {
   canceled = "warn",
 }
 
+local format_text = catalog.format_text
+
 local function choose_style(state)
   return STYLES[state] or "bad"
-end
-
-local function format_text(value)
-  if type(value) == "string" and value ~= "" then
-    return value
-  end
-  return "-"
 end
 
 local function extract_slot(run_id)
   return run_id:match "/(.*)"
 end
 
-local function open_queue(flags)
-  return Queue.open("cron", flags)
-end
-
 local function format_command(flags, words)
   return "moonkeeper cron " .. words .. (flags.prefix and " --prefix " .. flags.prefix or "")
 end
 
--- ---- jobs ----------------------------------------------------------------------------------------
-
----@class cron.ListedJob
----@field name string
----@field spec string The schedule as text.
----@field tz string
----@field schedule table The parsed schedule, which also formats times in the job's time zone.
----@field state table Result of view.job(), or the job's settings if they come from a file.
----@field is_unparsed boolean? Whether `schedule` is a substitute that serves only to format times.
-
--- Returns a cron.ListedJob, plus an error message if the schedule is invalid.
-local function read_job(name, value)
-  local job = {
-    name = name,
-    spec = format_text(value.schedule),
-    state = value,
-    tz = type(value.tz) == "string" and value.tz or "UTC",
-  }
-  local err
-  job.schedule, err = cli.schedule(job.spec, job.tz)
-  return job, err
-end
-
--- Returns the cron.ListedJob for `row`, which is a reply to the query `kind`, or an element of one to
--- `kinds`. If this host cannot parse the schedule, for example because of a missing time zone, the function
--- prints an error and still returns the job.
-local function convert_kind(name, row)
-  local job, err = read_job(name, view.job(name, row.kind))
-  job.state.waits_for = row.waits_for
-  if err then
-    job.is_unparsed = true
-    job.schedule = cli.schedule("@yearly", "UTC")
-  end
-  if err and not row.kind.is_removed then
-    cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
-  end
-  return job
-end
-
--- Returns the jobs of the cluster. A removed job is included for as long as it has runs.
-local function fetch_jobs(flags)
-  local jobs = {}
-  for _, row in ipairs(open_queue(flags):list_kinds()) do
-    local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
-    if not is_gone then
-      jobs[#jobs + 1] = convert_kind(row.name, row)
-    end
-  end
-  return jobs
-end
-
--- Warns if bundled:cron would reject the settings, because a misspelled name such as `tz` would silently
--- produce the wrong times. It is not an error, because the file may be a draft with only schedules, or belong
--- to a modified copy of the script.
-local function warn_if_invalid(path, settings)
-  local config, unchecked = references.substitute(settings, { checks_defaults = false })
-  local message = check.find_error("cron", { path = "bundled:cron", files = {} }, config, unchecked)
-  if message then
-    cli.note(("warning: bundled:cron would reject %s: %s"):format(path, message))
-  end
-end
-
--- Returns the jobs that a configuration file defines. Fails if there are none.
-local function load_jobs(path)
-  local jobs = {}
-  local may_configure_node <const> = true
-  local file = cli.read_config(path, may_configure_node)
-  if not file.apps then
-    warn_if_invalid(path, file)
-  end
-  -- The file is the configuration of a node, which has `apps`, or else the settings of one app.
-  for number, app in ipairs(file.apps or { { config = file } }) do
-    local config = app.config
-    local where = file.apps and ("apps[%d].config."):format(number) or ""
-    for i, value in ipairs(stored.table(stored.table(config).jobs)) do
-      local job, err = read_job(value.name, value)
-      if err then
-        cli.fail("invalid", ("%s: %sjobs[%d]: %s"):format(path, where, i, err))
-      end
-      jobs[#jobs + 1] = job
-    end
-  end
-  if not jobs[1] then
-    cli.fail("not_found", path .. ": no app defines jobs")
-  end
-  return jobs
-end
-
--- Returns the job with this name, or fails with a suggestion.
-local function require_job(jobs, name)
-  local job, nearest = cli.find_named(jobs, name)
-  if not job then
-    local hint = nearest and ('; did you mean "%s"?'):format(nearest) or ""
-    cli.fail(
-      "not_found",
-      ('unknown job "%s"%s'):format(name, hint),
-      "To see the jobs, run moonkeeper cron list"
-    )
-  end
-  return job
-end
-
--- Returns a job and the reply that it was read from. Fails if there is no such job.
-local function fetch_job(flags, name)
-  local queue = open_queue(flags)
-  local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
-  if err and err.code == "not_found" then
-    require_job(fetch_jobs(flags), name) -- Fails, and suggests a similar name.
-  end
-  return convert_kind(name, queue:check(reply, err)), reply
-end
-
 -- ---- list ----------------------------------------------------------------------------------------
 
-local function classify_state(state)
-  if state.running then
+local function classify_state(status)
+  if status.running then
     return "running"
   end
-  if state.removed == true then
+  if status.removed == true then
     return "removed"
   end
-  if state.queued > 0 then
+  if status.queued > 0 then
     return "queued"
   end
-  return state.paused_by and "paused" or "waiting"
+  return status.paused_by and "paused" or "waiting"
 end
 
 -- Returns the cell for the column STATE.
-local function describe_state(state)
-  local name = classify_state(state)
+local function describe_state(status)
+  local name = classify_state(status)
   local style = choose_style(name)
   if name == "paused" then
-    return { "paused by " .. format_text(state.paused_by), style }
+    return { "paused by " .. format_text(status.paused_by), style }
   elseif name == "removed" then
     return { name, style }
   end
   local label = name
-  if state.running and state.running.is_stopping then
-    label = "stopping on " .. state.running.node
+  if status.running and status.running.is_stopping then
+    label = "stopping on " .. status.running.node
     style = "warn"
-  elseif state.running then
-    label = "running on " .. state.running.node
-  elseif state.waits_for then
-    label = "waiting for the removed job " .. state.waits_for
+  elseif status.running then
+    label = "running on " .. status.running.node
+  elseif status.waits_for then
+    label = "waiting for the removed job " .. status.waits_for
     style = "warn"
   end
   -- A run continues when its job is paused or removed.
-  if state.removed == true then
+  if status.removed == true then
     label = label .. " (removed)"
-  elseif state.paused_by then
+  elseif status.paused_by then
     label = label .. " (paused)"
   end
   return { label, style }
@@ -209,16 +85,16 @@ end
 
 -- Returns the time of the first slot that the leader has not processed, or nil if none is scheduled.
 local function find_next_slot(job)
-  local state = job.state
-  if state.removed == true or state.paused_by or job.is_unparsed then
+  local status = job.status
+  if status.removed == true or status.paused_by or job.is_unparsed then
     return nil
   end
-  return job.schedule:next(state.considered_ms or cli.now_ms())
+  return job.schedule:next(status.considered_ms or cli.now_ms())
 end
 
 -- Returns true if the next slot is in the past and the leader has not processed it.
 local function is_overdue(job)
-  if classify_state(job.state) ~= "waiting" then
+  if classify_state(job.status) ~= "waiting" then
     return false
   end
   local next_ms = find_next_slot(job)
@@ -226,15 +102,15 @@ local function is_overdue(job)
 end
 
 local function format_row(job)
-  local state = job.state
-  local last = stored.table(state.last)
+  local status = job.status
+  local last = stored.table(status.last)
   local next_ms = find_next_slot(job)
   local next_cell = next_ms and job.schedule:text(next_ms) or EMPTY_CELL
   local last_cell = EMPTY_CELL
   if last.state then
     last_cell = { last.state .. " " .. job.schedule:text(last.slot_ms), choose_style(last.state) }
   end
-  return { job.name, job.spec, job.tz, describe_state(state), next_cell, last_cell }
+  return { job.name, job.spec, job.tz, describe_state(status), next_cell, last_cell }
 end
 
 local function list_overdue_names(jobs)
@@ -259,13 +135,13 @@ local function note_overdue(overdue)
 end
 
 local function list_jobs(_, flags)
-  local jobs = fetch_jobs(flags)
-  local states = mk.array {}
+  local jobs = catalog.fetch_jobs(flags)
+  local statuses = mk.array {}
   for i, job in ipairs(jobs) do
-    states[i] = job.state
+    statuses[i] = job.status
   end
   if cli.output == "json" then
-    return cli.print(states)
+    return cli.print(statuses)
   end
   if not jobs[1] then
     return cli.note "no jobs found; to add some, run moonkeeper apps deploy cron bundled:cron --config FILE"
@@ -307,8 +183,8 @@ local function describe_duration(run)
   return ("%.1f s"):format(duration_ms / 1000)
 end
 
--- Prints the output of the last finished attempt if that attempt did not succeed.
-local function print_failure_output(runs)
+-- Returns the run whose finished attempt started last, or an empty table.
+local function find_last_finished(runs)
   local last = {}
   for _, run in ipairs(runs) do
     -- The runs are in the order of their slots, but `cron run --slot` can start an old slot at any time.
@@ -318,6 +194,12 @@ local function print_failure_output(runs)
       last = run
     end
   end
+  return last
+end
+
+-- Prints the output of the last finished attempt if that attempt did not succeed.
+local function print_failure_output(runs)
+  local last = find_last_finished(runs)
   if last.state == "ok" or type(last.output) ~= "string" then
     return
   end
@@ -339,8 +221,8 @@ local function list_runs(queue, job)
 end
 
 local function show_history(args, flags)
-  local job = fetch_job(flags, args[1])
-  local runs = list_runs(open_queue(flags), job)
+  local job = catalog.fetch_job(flags, args[1])
+  local runs = list_runs(catalog.open_queue(flags), job)
   for i, run in ipairs(runs) do
     runs[i] = view.run(run)
   end
@@ -395,8 +277,8 @@ local function find_run(queue, job, slot)
 end
 
 local function show_logs(args, flags)
-  local queue = open_queue(flags)
-  local job, reply = fetch_job(flags, args[1])
+  local queue = catalog.open_queue(flags)
+  local job, reply = catalog.fetch_job(flags, args[1])
   local slot = args[2]
   local current = reply.kind.current
   if flags.follow and current and not slot then
@@ -439,9 +321,27 @@ local function parse_slot(job, text)
   return slot_ms
 end
 
+-- Waits until a run has finished, and prints its outcome. Fails unless the run has succeeded.
+local function await_run(queue, job, run_id, flags)
+  local slot = extract_slot(run_id)
+  local record = view.run(queue:wait(run_id))
+  record.changed = true
+  if record.state == "ok" then
+    return print_outcome(("the run %s succeeded on %s"):format(slot, record.node), record)
+  end
+  if cli.output == "json" then
+    cli.print(record)
+  end
+  cli.fail(
+    "rejected",
+    ("the run %s did not succeed (%s): %s"):format(slot, record.state, describe_exit(record)),
+    "To see its output, run " .. format_command(flags, ("logs %s %s"):format(job.name, slot))
+  )
+end
+
 local function run_job(args, flags)
-  local queue = open_queue(flags)
-  local job, reply = fetch_job(flags, args[1])
+  local queue = catalog.open_queue(flags)
+  local job, reply = catalog.fetch_job(flags, args[1])
   -- The present time comes from the cluster, because this host's clock may differ. The queue adds a suffix
   -- that makes the slot unique.
   local slot_ms = flags.slot and parse_slot(job, flags.slot) or reply.wall_ms
@@ -464,160 +364,58 @@ local function run_job(args, flags)
       { slot = slot, state = created.state, changed = true }
     )
   end
-  local record = view.run(queue:wait(created.id))
-  record.changed = true
-  if record.state == "ok" then
-    return print_outcome(("the run %s succeeded on %s"):format(slot, record.node), record)
-  end
-  if cli.output == "json" then
-    cli.print(record)
-  end
-  cli.fail(
-    "rejected",
-    ("the run %s did not succeed (%s): %s"):format(slot, record.state, describe_exit(record)),
-    "To see its output, run " .. format_command(flags, ("logs %s %s"):format(job.name, slot))
-  )
+  await_run(queue, job, created.id, flags)
 end
 
 -- ---- pause, resume, cancel, purge ----------------------------------------------------------------
 
 local function pause(args, flags)
-  local job = fetch_job(flags, args[1])
-  if job.state.removed then
+  local job = catalog.fetch_job(flags, args[1])
+  if job.status.removed then
     cli.fail("not_found", ("cannot pause %s: the job has been removed"):format(job.name))
   end
   local message = job.name .. " is paused"
-  if job.state.running then
+  if job.status.running then
     message = ("%s; to stop the run in progress, use: %s"):format(
       message,
       format_command(flags, "cancel " .. job.name)
     )
   end
-  local changed = open_queue(flags):command("pause", { kind = job.name }).changed
+  local changed = catalog.open_queue(flags):command("pause", { kind = job.name }).changed
   print_outcome(message, { state = "paused", changed = changed })
 end
 
 local function resume(args, flags)
-  local job = fetch_job(flags, args[1])
-  local changed = open_queue(flags):command("resume", { kind = job.name }).changed
+  local job = catalog.fetch_job(flags, args[1])
+  local changed = catalog.open_queue(flags):command("resume", { kind = job.name }).changed
   print_outcome(job.name .. (changed and " is resumed" or " is not paused"), { changed = changed })
 end
 
 -- The command names the run, so that it cannot hit a later one if this run ends in the meantime.
 local function cancel(args, flags)
-  local job, reply = fetch_job(flags, args[1])
+  local job, reply = catalog.fetch_job(flags, args[1])
   local current = reply.kind.current
   if not current then
     return print_outcome(job.name .. " has no run to cancel", { changed = false })
   end
   local slot = extract_slot(current.id)
-  local canceled = open_queue(flags):command("cancel", { id = current.id })
+  local canceled = catalog.open_queue(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
   if canceled.state == "running" then
-    open_queue(flags):await_cancellation { id = current.id }
+    catalog.open_queue(flags):await_cancellation { id = current.id }
     message = ("stopped the run %s on %s"):format(slot, canceled.node)
   end
   print_outcome(message, { slot = slot, changed = canceled.changed })
 end
 
 local function purge(args, flags)
-  local job = fetch_job(flags, args[1])
+  local job = catalog.fetch_job(flags, args[1])
   local count = 0
   for _, state in ipairs { "done", "failed", "canceled", "skipped" } do
-    count = count + open_queue(flags):command("purge", { kind = job.name, state = state }).count
+    count = count
+      + catalog.open_queue(flags):command("purge", { kind = job.name, state = state }).count
   end
   print_outcome("deleted " .. cli.plural(count, "run"), { count = count, changed = count > 0 })
-end
-
--- ---- simulate ------------------------------------------------------------------------------------
-
--- Returns a cursor over the slots of a job between --from and --to. Its field next_ms is the current slot, or
--- nil at the end. before_ms is the previous slot, and advance() moves to the following one.
-local function open_cursor(job, flags)
-  local from_ms = flags.from and job.schedule:parse(flags.from) or cli.now_ms()
-  local to_ms = flags.to and job.schedule:parse(flags.to) or from_ms + DAY_MS
-  local cursor = { job = job, before_ms = from_ms - 1 } -- The start time is inclusive.
-  function cursor.advance()
-    cursor.before_ms = cursor.next_ms or cursor.before_ms
-    local next_ms = job.schedule:next(cursor.before_ms)
-    if next_ms and next_ms < to_ms then
-      cursor.next_ms = next_ms
-    else
-      cursor.next_ms = nil
-    end
-  end
-  cursor.advance()
-  return cursor
-end
-
--- Returns the cursor with the earliest slot, or nil if all are at their end.
-local function find_earliest(cursors)
-  local first
-  for _, cursor in ipairs(cursors) do
-    if cursor.next_ms then
-      if not first or cursor.next_ms < first.next_ms then
-        first = cursor
-      end
-    end
-  end
-  return first
-end
-
--- Returns the cell for the column CLOCKS, which marks a daylight saving time change before a slot.
-local function describe_clock_change(seconds)
-  if seconds == 0 then
-    return ""
-  end
-  return {
-    ("set %s by %d min"):format(seconds > 0 and "forward" or "back", math.abs(seconds) // 60),
-    "warn",
-  }
-end
-
-local function read_limit(flags)
-  if not flags.limit then
-    return DEFAULT_LIMIT
-  end
-  if not flags.limit:match "^%d+$" then
-    cli.usage_error(('--limit must be a non-negative integer, got "%s"'):format(flags.limit))
-  end
-  return math.tointeger(tonumber(flags.limit)) or DEFAULT_LIMIT
-end
-
-local function simulate(args, flags)
-  local limit = read_limit(flags)
-  local jobs = flags.config and load_jobs(flags.config) or fetch_jobs(flags)
-  if args[1] then
-    jobs = { require_job(jobs, args[1]) }
-  end
-  local cursors = {}
-  local rows = mk.array {}
-  for _, job in ipairs(jobs) do
-    if not job.is_unparsed then
-      cursors[#cursors + 1] = open_cursor(job, flags)
-    end
-  end
-  local cursor = find_earliest(cursors)
-  while cursor and #rows < limit do
-    local schedule = cursor.job.schedule
-    rows[#rows + 1] = {
-      time = schedule:text(cursor.next_ms),
-      time_ms = cursor.next_ms,
-      tz = cursor.job.tz,
-      job = cursor.job.name,
-      clock_change_s = schedule:clock_change(cursor.before_ms, cursor.next_ms),
-    }
-    cursor.advance()
-    cursor = find_earliest(cursors)
-  end
-  cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
-    return { row.time, row.tz, row.job, describe_clock_change(row.clock_change_s) }
-  end)
-  if cursor then -- The limit has ended the loop.
-    cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot")))
-  elseif #rows == 0 and not flags.to then
-    cli.note "there are no slots within a day; to look further, use --to"
-  end
 end
 
 -- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of its value
@@ -716,7 +514,7 @@ return {
     name = "simulate",
     arguments = "[JOB]",
     max = 1,
-    run = simulate,
+    run = simulate.run,
     summary = "preview the schedule for a time range",
     synopsis = "cron simulate [JOB] [--from TIME] [--to TIME] [-c FILE]",
     about = "List the slots of one or all jobs in a time range without running them. Times are in each "

@@ -1,0 +1,135 @@
+-- Finds the jobs for the `moonkeeper cron` subcommands, in the cluster or in a configuration file. `flags`
+-- are the flags of the subcommand.
+local check = require "moonkeeper.cli.apps.check"
+local cli = require "moonkeeper.cli"
+local Queue = require "moonkeeper.cli.queue"
+local references = require "moonkeeper.deploy.references"
+local stored = require "moonkeeper.util.stored"
+local view = require "cron.view"
+
+local catalog = {}
+
+-- Returns a stored value for display, or "-" unless it is a nonempty string.
+function catalog.format_text(value)
+  if type(value) == "string" and value ~= "" then
+    return value
+  end
+  return "-"
+end
+
+-- Returns the queue that has the jobs.
+function catalog.open_queue(flags)
+  return Queue.open("cron", flags)
+end
+
+---@class cron.ListedJob
+---@field name string
+---@field spec string The schedule as text.
+---@field tz string
+---@field schedule table The parsed schedule, which also formats times in the job's time zone.
+---@field status table Result of view.job(), or the job's settings if they come from a file.
+---@field is_unparsed boolean? Whether `schedule` is a substitute that serves only to format times.
+
+-- Returns a cron.ListedJob, plus an error message if the schedule is invalid.
+local function read_job(name, value)
+  local job = {
+    name = name,
+    spec = catalog.format_text(value.schedule),
+    status = value,
+    tz = type(value.tz) == "string" and value.tz or "UTC",
+  }
+  local err
+  job.schedule, err = cli.schedule(job.spec, job.tz)
+  return job, err
+end
+
+-- Returns the cron.ListedJob for `row`, which is a reply to the query `kind`, or an element of one to
+-- `kinds`. If this host cannot parse the schedule, for example because of a missing time zone, the function
+-- prints an error and still returns the job.
+local function convert_kind(name, row)
+  local job, err = read_job(name, view.job(name, row.kind))
+  job.status.waits_for = row.waits_for
+  if err then
+    job.is_unparsed = true
+    job.schedule = cli.schedule("@yearly", "UTC")
+  end
+  if err and not row.kind.is_removed then
+    cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
+  end
+  return job
+end
+
+-- Returns the jobs of the cluster. A removed job is included for as long as it has runs.
+function catalog.fetch_jobs(flags)
+  local jobs = {}
+  for _, row in ipairs(catalog.open_queue(flags):list_kinds()) do
+    local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
+    if not is_gone then
+      jobs[#jobs + 1] = convert_kind(row.name, row)
+    end
+  end
+  return jobs
+end
+
+-- Warns if bundled:cron would reject the settings, because a misspelled name such as `tz` would silently
+-- produce the wrong times. It is not an error, because the file may be a draft with only schedules, or belong
+-- to a modified copy of the script.
+local function warn_if_invalid(path, settings)
+  local config, unchecked = references.substitute(settings, { checks_defaults = false })
+  local message = check.find_error("cron", { path = "bundled:cron", files = {} }, config, unchecked)
+  if message then
+    cli.note(("warning: bundled:cron would reject %s: %s"):format(path, message))
+  end
+end
+
+-- Returns the jobs that a configuration file defines. Fails if there are none.
+function catalog.load_jobs(path)
+  local jobs = {}
+  local may_configure_node <const> = true
+  local file = cli.read_config(path, may_configure_node)
+  if not file.apps then
+    warn_if_invalid(path, file)
+  end
+  -- The file is the configuration of a node, which has `apps`, or else the settings of one app.
+  for number, app in ipairs(file.apps or { { config = file } }) do
+    local config = app.config
+    local where = file.apps and ("apps[%d].config."):format(number) or ""
+    for i, value in ipairs(stored.table(stored.table(config).jobs)) do
+      local job, err = read_job(value.name, value)
+      if err then
+        cli.fail("invalid", ("%s: %sjobs[%d]: %s"):format(path, where, i, err))
+      end
+      jobs[#jobs + 1] = job
+    end
+  end
+  if not jobs[1] then
+    cli.fail("not_found", path .. ": no app defines jobs")
+  end
+  return jobs
+end
+
+-- Returns the job with this name, or fails with a suggestion.
+function catalog.require_job(jobs, name)
+  local job, nearest = cli.find_named(jobs, name)
+  if not job then
+    local hint = nearest and ('; did you mean "%s"?'):format(nearest) or ""
+    cli.fail(
+      "not_found",
+      ('unknown job "%s"%s'):format(name, hint),
+      "To see the jobs, run moonkeeper cron list"
+    )
+  end
+  return job
+end
+
+-- Returns a job and the reply that it was read from. Fails if there is no such job.
+function catalog.fetch_job(flags, name)
+  local queue = catalog.open_queue(flags)
+  local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
+  if err and err.code == "not_found" then
+    catalog.require_job(catalog.fetch_jobs(flags), name) -- Fails, and suggests a similar name.
+  end
+  return convert_kind(name, queue:check(reply, err)), reply
+end
+
+return catalog
