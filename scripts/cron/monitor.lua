@@ -38,43 +38,46 @@ end
 
 -- ---- events and metrics --------------------------------------------------------------------------
 
+local function choose_failure_severity(run)
+  if run.outcome == "interrupted" and run.state ~= "failed" then
+    return "warning" -- The run will be repeated, and the job is not at fault.
+  end
+  return IS_ERROR[run.outcome] and "error" or "warning"
+end
+
 -- Adds any outcome but a success to the event history.
 local function record_event(run)
-  local job = run.kind
+  local job_name = run.kind
   local outcome = run.outcome
-  local function record(event, severity, format, ...)
-    mk.history.record(event, format:format(...), { subject = job, severity = severity })
+  local function add_event(event, severity, format, ...)
+    mk.history.record(event, format:format(...), { subject = job_name, severity = severity })
   end
   if outcome == "canceled" then
-    record("run_canceled", "info", "the run %s of job %s was %s", run.slot, job, run.error)
+    add_event("run_canceled", "info", "the run %s of job %s was %s", run.slot, job_name, run.error)
   elseif outcome == "repeated" then
-    record(
+    add_event(
       "run_repeated",
       "warning",
       "job %s repeated its run of %s, which had succeeded on a node that reported too late",
-      job,
+      job_name,
       run.slot
     )
   elseif DROP_REASONS[outcome] then
-    record(
+    add_event(
       "run_skipped",
       "warning",
       "job %s %s its run of %s: %s",
-      job,
+      job_name,
       outcome,
       run.slot,
       DROP_REASONS[outcome]
     )
   elseif outcome ~= "ok" then
-    local severity = IS_ERROR[outcome] and "error" or "warning"
-    if outcome == "interrupted" and run.state ~= "failed" then
-      severity = "warning" -- The run will be repeated, and the job is not at fault.
-    end
-    record(
+    add_event(
       "run_failed",
-      severity,
+      choose_failure_severity(run),
       "job %s did not succeed on %s: %s",
-      job,
+      job_name,
       run.node,
       describe_exit(run)
     )
@@ -241,6 +244,19 @@ local function has_failed_run(record)
   return record.last_failed ~= nil and record.last_failed.successes == record.counts.ok
 end
 
+local function suggest_remedy(kind)
+  if kind.waits_for then
+    return "To cancel that run, use " .. format_command(kind, "cancel", kind.waits_for)
+  end
+  if kind.record.running > 0 then
+    return ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
+  end
+  return (
+    "To try again, use %s. "
+    .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
+  ):format(format_command(kind, "run"), mk.info().app)
+end
+
 -- Returns a problem if the job is failing, behind schedule or overdue.
 local function describe_health(kind, job)
   local obstacle = describe_obstacle(kind)
@@ -254,22 +270,13 @@ local function describe_health(kind, job)
   -- Unless the job has its own limit, a run that has failed permanently is an error even before the deadline.
   local has_failed = has_failed_run(kind.record) and not job.overdue_ms
   local is_error = is_overdue or has_failed
-  local remedy = (
-    "To try again, use %s. "
-    .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
-  ):format(format_command(kind, "run"), mk.info().app)
-  if kind.waits_for then
-    remedy = "To cancel that run, use " .. format_command(kind, "cancel", kind.waits_for)
-  elseif kind.record.running > 0 then
-    remedy = ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
-  end
   return {
     severity = is_error and "error" or "warning",
     cause = ("job %s %s"):format(
       kind.name,
       obstacle or "is overdue: no run has succeeded since it was due"
     ),
-    remedy = ("See %s. %s"):format(format_command(kind, "history"), remedy),
+    remedy = ("See %s. %s"):format(format_command(kind, "history"), suggest_remedy(kind)),
   }
 end
 
@@ -330,7 +337,16 @@ local function describe_placement(kind, job)
   return problem
 end
 
--- Returns a problem unless the cursor has the job's current schedule and keeps up with the clock.
+-- Returns true if the cursor has the job's current schedule and keeps up with the clock.
+local function is_being_scheduled(kind, job, cursor, now_ms)
+  if cursor.schedule ~= job.schedule or kind.record.is_removed then
+    return false
+  end
+  local deadline_ms = (cursor.next_ms or math.huge) + UNSCHEDULED_MS
+  return not kind.is_overdue(deadline_ms - now_ms)
+end
+
+-- Returns a problem if the leader does not schedule the job.
 local function describe_scheduling(kind, job)
   local cursor = kind.record.cursor or {}
   local now_ms = mk.unstable.cluster.median_wall_ms()
@@ -341,11 +357,8 @@ local function describe_scheduling(kind, job)
       "The clock shows a time before the deployment at %s. Correct the clock or, if it was wrong "
       .. "then, pause and resume the job"
     ):format(plan.format_slot(cursor.deployed.wall_ms))
-  elseif cursor.schedule == job.schedule and not kind.record.is_removed then
-    local deadline_ms = (cursor.next_ms or math.huge) + UNSCHEDULED_MS
-    if not kind.is_overdue(deadline_ms - now_ms) then
-      return nil
-    end
+  elseif is_being_scheduled(kind, job, cursor, now_ms) then
+    return nil
   end
   return {
     after_ms = UNSCHEDULED_MS,

@@ -5,14 +5,14 @@
 -- In this file, `options` are the settings of a job, `record` is its replicated record in the queue, and
 -- `change` is a cron.Change, which mk.unstable.queue.advance applies to that record.
 --
--- Scheduler:run() starts one task per job, which repeats Job:step(): read the record, decide the due slots,
--- commit, and sleep until the next slot. To *decide* a slot is to start or queue a run for it, or to record
--- it as missed or skipped; see cron.plan.
+-- Scheduler:run() starts one task per job, which repeats Job:run_once(): read the record, decide the due
+-- slots, commit, and sleep until the next slot. To *decide* a slot is to start or queue a run for it, or to
+-- record it as missed or skipped; see cron.plan.
 --
--- The wall clock can jump, which is called a *step* of the clock, so the cursor has two parts. considered_ms
--- is where the search for due slots resumes, and moves back with the clock. `processed` lists the time
--- intervals, or *spans*, whose slots have been submitted or skipped, and never shrinks. If an hourly job has
--- run at 12:00 and the clock is then set to 11:30, considered_ms becomes 11:30, but 12:00 does not run again.
+-- The wall clock can be set forward or back, so the cursor has two parts. considered_ms is where the search
+-- for due slots resumes, and moves back with the clock. `processed` lists the time intervals, or *spans*,
+-- whose slots have been submitted or skipped, and never shrinks. If an hourly job has run at 12:00 and the
+-- clock is then set to 11:30, considered_ms becomes 11:30, but 12:00 does not run again.
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local plan = require "cron.plan"
@@ -133,8 +133,8 @@ end
 ---@field wake mk.TaskEvent
 ---@field options table? Settings from which `schedule` was parsed.
 ---@field schedule table?
----@field was_paused boolean? True if the previous step was a hold() of the paused job.
----@field stranded_ms integer? Time since which the job has had a run that no node accepts.
+---@field was_paused boolean? True if the previous pass was a hold() of the paused job.
+---@field stranded_ms integer? Since when no node has accepted the run of a job that forbids late runs.
 local Job = {}
 Job.__index = Job
 
@@ -156,15 +156,19 @@ function Job:commit(change, record)
   return assert(mk.unstable.queue.advance(scheduler.queue, self.name, change))
 end
 
--- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids late
--- runs. `stranded` is set while no node accepts the run. Each call also updates self.stranded_ms.
-function Job:has_waited_too_long(options, stranded)
-  if not stranded or options.missed ~= "skip" then
+-- Maintains self.stranded_ms. `stranded` is set while no node accepts the job's run.
+function Job:track_stranded_run(options, stranded)
+  if stranded and options.missed == "skip" then
+    self.stranded_ms = self.stranded_ms or mk.time.now_ms()
+  else
     self.stranded_ms = nil
-    return false
   end
-  self.stranded_ms = self.stranded_ms or mk.time.now_ms()
-  return mk.time.now_ms() - self.stranded_ms > options.window_ms
+end
+
+-- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids late
+-- runs.
+function Job:has_waited_too_long(options)
+  return self.stranded_ms ~= nil and mk.time.now_ms() - self.stranded_ms > options.window_ms
 end
 
 local function is_current_run_expired(record, now_ms)
@@ -227,6 +231,19 @@ function Job:add_decisions(change, record, decisions)
   return change, record
 end
 
+-- Logs the due slots that exceed the history limit. Returns their count for cron.Change.omitted, or nil.
+function Job:report_omitted(options, due, pause)
+  if due.omitted <= 0 then
+    return nil
+  end
+  mk.log.warn(
+    "cron: missed slots exceed the history limit",
+    { job = self.name, slots = due.omitted, limit = options.history }
+  )
+  local outcome = plan.is_paused(pause, due.after_ms) and "skipped" or "missed"
+  return { [outcome] = due.omitted }
+end
+
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
   local cursor = load_cursor(record, options)
@@ -239,22 +256,15 @@ function Job:advance(options, record, stranded, now_ms)
   end
   follow_clock(change, options, now_ms)
   local due = plan.due(self.schedule, cursor.considered_ms, now_ms, options.history)
-  if due.omitted > 0 then
-    mk.log.warn(
-      "cron: missed slots exceed the history limit",
-      { job = self.name, slots = due.omitted, limit = options.history }
-    )
-    local outcome = plan.is_paused(pause, due.after_ms) and "skipped" or "missed"
-    change.omitted = { [outcome] = due.omitted }
-  end
+  change.omitted = self:report_omitted(options, due, pause)
   local now =
     { ms = now_ms, pause = pause, processed = cursor.processed, delay = find_delay(now_ms) }
   change, record = self:add_decisions(change, record, plan.decide(options, due, now))
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
   cursor.resumed = nil
-  -- has_waited_too_long() comes first, because it must track the stranded run in every step.
-  if self:has_waited_too_long(options, stranded) and is_current_run_expired(record, now_ms) then
+  self:track_stranded_run(options, stranded)
+  if self:has_waited_too_long(options) and is_current_run_expired(record, now_ms) then
     change.expire = true
   end
   if change.expire or encode(cursor) ~= encode(record.cursor or false) then
@@ -263,8 +273,22 @@ function Job:advance(options, record, stranded, now_ms)
   return cursor
 end
 
--- Submits the due slots. Returns the delay until the next step, or nil to wait until the job is woken.
-function Job:step()
+-- Returns the delay until the next pass, once the due slots have been decided.
+function Job:choose_wait_ms(options, record, cursor)
+  if is_before_deployment(cursor, mk.time.wall_ms()) then
+    return AHEAD_MS -- No slot is due yet. Check again later, since the clock may be corrected.
+  end
+  local next_ms = self.schedule:next(cursor.considered_ms) or math.huge
+  local wait_ms = next_ms - mk.time.wall_ms()
+  -- A queued run of a job that forbids late runs may expire before the next slot.
+  if options.missed == "skip" and record.queued > 0 then
+    wait_ms = math.min(wait_ms, RETRY_MS)
+  end
+  return math.max(0, wait_ms)
+end
+
+-- Submits the due slots. Returns the delay until the next pass, or nil to wait until the job is woken.
+function Job:run_once()
   local scheduler = self.scheduler
   local options = scheduler.configured[self.name]
   local record, stranded = mk.unstable.queue.kind(scheduler.queue, self.name)
@@ -288,23 +312,14 @@ function Job:step()
   end
   local cursor = self:advance(options, record, stranded, now_ms)
   self.was_paused = false
-  if is_before_deployment(cursor, mk.time.wall_ms()) then
-    return AHEAD_MS -- No slot is due yet. Check again later, since the clock may be corrected.
-  end
-  local next_ms = self.schedule:next(cursor.considered_ms) or math.huge
-  local wait_ms = next_ms - mk.time.wall_ms()
-  -- A queued run of a job that forbids late runs may expire before the next slot.
-  if options.missed == "skip" and record.queued > 0 then
-    wait_ms = math.min(wait_ms, RETRY_MS)
-  end
-  return math.max(0, wait_ms)
+  return self:choose_wait_ms(options, record, cursor)
 end
 
 function Job:run()
   while true do
     self.wake:clear()
-    -- As with pcall, `result` is the delay that step() has returned, or the error that it has raised.
-    local ok, result = mk.task.try(self.step, self)
+    -- As with pcall, `result` is the delay that run_once() has returned, or the error that it has raised.
+    local ok, result = mk.task.try(self.run_once, self)
     if ok then
       self.wake:wait(result)
     else
