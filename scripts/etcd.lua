@@ -14,6 +14,7 @@
 --   etcd.lease           leases
 --   etcd.keepalive       renewal of leases
 --   etcd.watch           watch streams
+--   etcd.watch_events    selection and encoding of their events
 --   etcd.revisions       empty revisions at which canceled watches can resume
 --   etcd.lock            locks
 --   etcd.election        elections

@@ -241,6 +241,21 @@ local function convert_comparison(item)
   return range.bounds(item, { op = RELATIONS[item.result or 0], [field.kv] = operand })
 end
 
+-- Returns an "abort" operation in place of a range that cannot be read, so that the error counts only if its
+-- branch runs. Raises any other error.
+---@param self etcd.Plan
+local function convert_error(self, err)
+  local is_range_error = err.grpc_code == codes.OUT_OF_RANGE
+    or err.grpc_code == codes.RESOURCE_EXHAUSTED
+  if not is_range_error then
+    error(err, 0)
+  end
+  self.errors_count = self.errors_count + 1
+  local message = "range error " .. self.errors_count
+  self.errors[message] = err
+  return { op = "abort", message = message }
+end
+
 ---@param self etcd.Plan
 local function convert_branch(self, requests)
   local ops = mk.array {}
@@ -248,17 +263,11 @@ local function convert_branch(self, requests)
     local kind, request = plan.unwrap(wrapped)
     local op, err = messages.try(convert[kind], self, request)
     if err then
-      local is_range_error = err.grpc_code == codes.OUT_OF_RANGE
-        or err.grpc_code == codes.RESOURCE_EXHAUSTED
-      if not is_range_error then
-        error(err, 0)
-      end
-      -- The error counts only if this branch runs. The message of the abort identifies it.
-      self.errors_count = self.errors_count + 1
-      op = { op = "abort", message = "range error " .. self.errors_count }
-      self.errors[op.message] = err
+      op = convert_error(self, err)
     end
-    ops[#ops + 1] = op -- nil for a read that uses a cursor
+    if op then -- A read that uses a cursor has no operation.
+      ops[#ops + 1] = op
+    end
   end
   return ops
 end
@@ -301,6 +310,20 @@ function respond.txn(self, request, next_result)
   return { succeeded = result.succeeded, responses = responses }
 end
 
+-- Returns the TxnResponse for the result of the kv transaction. Notes the index of a write in the HTTP call.
+---@param self etcd.Plan
+local function build_response(self, request, result)
+  if self.has_writes then
+    self.req.committed_at = result.index
+    self.revision = result.index - 1 -- The index is that of the transaction's own log entry.
+  else
+    self.revision = result.index
+  end
+  local response = respond.txn(self, request, iterate { result })
+  response.header = messages.header(result.index)
+  return response
+end
+
 -- Returns the response, or nil and the error of the kv transaction. Raises all other errors, including that
 -- of an "abort" operation.
 local function try_execute(request, req, is_inline)
@@ -328,15 +351,7 @@ local function try_execute(request, req, is_inline)
     end
     return nil, err
   end
-  if self.has_writes then
-    req.committed_at = result.index
-    self.revision = result.index - 1 -- The index is that of the transaction's own log entry.
-  else
-    self.revision = result.index
-  end
-  local response = respond.txn(self, request, iterate { result })
-  response.header = messages.header(result.index)
-  return response
+  return build_response(self, request, result)
 end
 
 local function exceeds_machine_limits(err)

@@ -26,22 +26,19 @@ local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
 local revisions = require "etcd.revisions"
+local watch_events = require "etcd.watch_events"
 
 local watch = {}
 
 local REVISIONS_PER_SLICE = 64 -- revisions that a watch sends before yielding to other watches on its stream
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
-local SHARED_BYTES_MAX = 48 << 10 -- limit on the changes in a shared response, including previous values
 local RELAY_WATCHES_MIN = 16 -- number of watches at which a stream gets a relay task
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- maximum number of pending progress requests per stream
 local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
 local NO_WAIT <const> = 0 -- timeout
 local AS_FRAGMENT <const> = true
-local KEEP_VALUES_ENCODED <const> = true
--- The filter that excludes an event type has the same numeric value as the type.
-local EVENT_TYPES = { set = 0, delete = 1 }
 
 ---@class etcd.Session
 ---@field stream etcd.Stream
@@ -64,76 +61,12 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field variant string Format of the responses, with "+" if they contain previous values.
 ---@field excluded table<integer, true>|false Filtered event types.
 ---@field feed mk.Watch? nil until the watcher's task has opened it.
----@field created integer Revision at which the watch was created.
----@field compacted integer Compaction revision at that time, or 0 if it does not apply.
+---@field created_revision integer Revision at which the watch was created.
+---@field compact_revision integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
----@field is_compacted? boolean Whether the history has lost changes that the watch has not sent.
+---@field has_gap? boolean Whether the history has lost changes that the watch has not sent.
 ---@field is_quiet boolean Whether no event was sent in this progress interval.
 ---@field id_field? string Encoded watch_id, to append to a shared response; nil if that is impossible.
-
--- ---- events --------------------------------------------------------------------------------------
-
--- Returns the common prefix of a range, computed in the same way as for permission checks.
-local function prefix_of(request)
-  local first = request.key
-  local last = request.range_end
-  if range.is_single(request) then
-    return first
-  end
-  if last == "\0" then
-    return ""
-  end
-  local size = 0
-  while size < #first and first:byte(size + 1) == last:byte(size + 1) do
-    size = size + 1
-  end
-  -- If the end is the successor of a prefix, as "a0" is of "a/", the differing byte is part of that prefix.
-  local differs_in_last_byte = size < #first and size + 1 == #last
-  if differs_in_last_byte and first:byte(size + 1) + 1 == last:byte(size + 1) then
-    return first:sub(1, size + 1)
-  end
-  return first:sub(1, size)
-end
-
--- Returns the first key of a range and its exclusive end, or nil if the range is unbounded.
-local function bounds_of(request)
-  if range.is_single(request) then
-    return request.key, request.key .. "\0"
-  end
-  if request.range_end == "\0" then
-    return request.key, nil
-  end
-  return request.key, request.range_end
-end
-
--- Returns true if a change is within the range of a watch, and its type is not filtered.
-local function matches(watcher, change)
-  local excluded = watcher.excluded
-  local end_key = watcher.end_key
-  if excluded and excluded[EVENT_TYPES[change.type]] then
-    return false
-  end
-  if change.key == watcher.first_key then
-    return true
-  end
-  if change.key <= watcher.first_key then
-    return false
-  end
-  return not end_key or change.key < end_key
-end
-
-local function event_of(change, wants_previous)
-  local kv, prev_kv
-  if change.type == "set" then
-    kv = messages.record(change)
-  else
-    kv = { key = change.key, mod_revision = change.index }
-  end
-  if wants_previous and change.previous then
-    prev_kv = messages.record(change.previous, change.key)
-  end
-  return { type = EVENT_TYPES[change.type], kv = kv, prev_kv = prev_kv }
-end
 
 local function is_open(session, watcher)
   return session.watchers[watcher.id] == watcher
@@ -151,22 +84,22 @@ end
 -- which all but the last are marked as *fragments*.
 
 -- Takes the next change from the feed, and appends it to `events` if it matches the watch.
----@return integer? revision nil after an error or a gap. A gap sets watcher.is_compacted.
+---@return integer? revision nil after an error or a gap. A gap sets watcher.has_gap.
 ---@return table? err Has the code "timeout" if the feed is merely empty.
 ---@return boolean? is_last Whether the change is the last of its revision.
 local function add_next_event(watcher, events)
   local _ <close> = capacity.claim_heap()
   local change, err = watcher.feed:next(NO_WAIT)
-  watcher.is_compacted = change and change.type == "gap"
-  if not change or watcher.is_compacted then
+  watcher.has_gap = change and change.type == "gap"
+  if not change or watcher.has_gap then
     return nil, err
   end
   -- With no events left to send, everything before this change has been sent.
   if #events == 0 then
     skip_to(watcher, change.index)
   end
-  if matches(watcher, change) then
-    messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
+  if watch_events.matches(watcher, change) then
+    messages.check_buffered(events:add { watch_events.event_of(change, watcher.request.prev_kv) })
   end
   return change.index, nil, change.last
 end
@@ -221,7 +154,7 @@ end
 -- small instead, because some clients parse each HTTP chunk separately.
 local function can_batch(session, watcher, events, revision)
   return session.stream.req.format ~= "json"
-    and revision < watcher.created
+    and revision < watcher.created_revision
     and #events < BATCH_BYTES
 end
 
@@ -273,105 +206,26 @@ end
 -- If a watch has exactly one small revision to send, the dispatcher therefore writes a *shared response*
 -- to its stream. That response is encoded once for all watches, and each appends only its own ID.
 
--- The dispatcher passes the same list of encoded changes, the *source*, to one watch after another. This
--- cache has the latest `source`, its decoded `changes`, and the encoded response for each watcher.variant.
-local shared = {}
-
--- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
-local function decode_change(queued)
-  local decoded = core.decode_change(queued.encoded, KEEP_VALUES_ENCODED)
-  if not decoded then
-    return nil
-  end
-  for _, side in ipairs { "after", "before" } do
-    if decoded[side] and type(decoded[side].value) ~= "string" then
-      return nil
-    end
-  end
-  local change = decoded.after or {}
-  change.type = decoded.after and "set" or "delete"
-  change.key = decoded.key
-  change.index = decoded.index
-  change.previous = decoded.before
-  return change
-end
-
--- Returns the decoded changes, or nil if they are unsuitable for a shared response.
-local function decode_shared(source)
-  if shared.source == source then
-    return shared.changes
-  end
-  shared = { source = source }
-  local changes = {}
-  local bytes = 0
-  for i, queued in ipairs(source) do
-    bytes = bytes + #queued.encoded
-    if bytes > SHARED_BYTES_MAX then
-      return nil
-    end
-    changes[i] = decode_change(queued)
-    if not changes[i] then
-      return nil
-    end
-  end
-  shared.changes = changes
-  return changes
-end
-
--- Returns the encoded response for the cached changes, or false if it does not fit in one chunk.
-local function encode_shared(session, watcher)
-  if shared[watcher.variant] ~= nil then
-    return shared[watcher.variant]
-  end
-  local events = {}
-  for i, change in ipairs(shared.changes) do
-    events[i] = event_of(change, watcher.request.prev_kv)
-  end
-  local encoded = protobuf.encode(
-    session.stream.req.format,
-    "WatchResponse",
-    { header = messages.header(shared.changes[1].index), events = events }
-  )
-  if type(encoded) == "userdata" then -- A large result is a buffer outside the heap, which must be freed.
-    encoded:clear()
-  end
-  local fits = type(encoded) == "string"
-  shared[watcher.variant] = fits and encoded
-  return shared[watcher.variant]
-end
-
--- Returns the value of watcher.id_field. Concatenating two protobuf messages merges their fields. Nothing
--- can be appended to a JSON response, so it can be shared only by watches with the ID 0, which may be
--- omitted.
-local function encode_id(format, id)
-  if id == 0 then
-    return ""
-  end
-  if format == "protobuf" then
-    return protobuf.encode(format, "WatchResponse", { watch_id = id })
-  end
-end
-
 -- Tries to send one revision as a shared response. Never yields. Returns the outcome:
 --
 --   "sent"      The revision is done: its response was written, or the watch wants none of its changes.
 --   "blocked"   The stream is full until the client reads.
 --   nil         The revision must take the normal path.
 local function send_shared(session, watcher, source)
-  local changes = source and decode_shared(source)
+  local changes = source and watch_events.decode_shared(source)
   if not changes then
     return nil
   end
   -- The response contains all changes of the revision, so the watch must want either all or none of them.
   local revision = changes[1].index
-  local is_wanted = matches(watcher, changes[1])
+  local is_wanted = watch_events.matches(watcher, changes[1])
   for i = 2, #changes do
-    if matches(watcher, changes[i]) ~= is_wanted then
+    if watch_events.matches(watcher, changes[i]) ~= is_wanted then
       return nil
     end
   end
   if is_wanted then
-    local response = encode_shared(session, watcher)
+    local response = watch_events.encode_shared(session, watcher)
     if not response then
       return nil
     end
@@ -471,7 +325,7 @@ end
 -- Sends events until the watch is closed, fails or is interrupted. Returns the error if the watch failed.
 local function send_events(session, watcher)
   local feed <close>, open_err =
-    mk.kv.watch(prefix_of(watcher.request), { from_index = watcher.next_revision })
+    mk.kv.watch(watch_events.prefix_of(watcher.request), { from_index = watcher.next_revision })
   if not feed or not is_open(session, watcher) then
     return open_err
   end
@@ -500,7 +354,7 @@ end
 -- writes would evict the oldest one before the client could use it.
 local function find_resumable_revision(watcher)
   local revision = mk.raft.status().last_applied
-  local prefix = prefix_of(watcher.request)
+  local prefix = watch_events.prefix_of(watcher.request)
   -- Requests the changes of that one revision, only to learn whether the history has them.
   local _ <close>, _, is_lost =
     core.changes(prefix, revision, NO_WAIT, watcher.first_key, watcher.end_key, revision)
@@ -515,14 +369,14 @@ end
 -- compacted. A watch that is interrupted within a revision starts again at that revision, with a new feed.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
-  if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
-    return close_watcher(session, watcher, { compact_revision = watcher.compacted })
+  if watcher.compact_revision > 0 and watcher.next_revision < watcher.compact_revision then
+    return close_watcher(session, watcher, { compact_revision = watcher.compact_revision })
   end
   while is_open(session, watcher) do
     local err = send_events(session, watcher)
     if err then
       close_watcher(session, watcher, { cancel_reason = tostring(err) })
-    elseif is_open(session, watcher) and watcher.is_compacted then
+    elseif is_open(session, watcher) and watcher.has_gap then
       close_watcher(session, watcher, { compact_revision = find_resumable_revision(watcher) })
     end
   end
@@ -562,7 +416,7 @@ local function report_quiet_watchers(session)
     if watcher.request.progress_notify and watcher.is_quiet then
       local revision = progress_of(watcher)
       -- A watch that is still catching up, or that starts at a future revision, has no progress to report.
-      if revision >= watcher.created and revision <= mk.raft.status().last_applied then
+      if revision >= watcher.created_revision and revision <= mk.raft.status().last_applied then
         session.revision = math.max(session.revision, revision)
         session.stream:write { header = messages.header(revision), watch_id = id }
       end
@@ -597,29 +451,15 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
--- Removes the list of filters, which can be long, from the request. Returns the set of the excluded event
--- types, or false if there are none.
-local function reduce_filters(request)
-  local excluded = {}
-  for _, filter in ipairs(request.filters or {}) do
-    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then
-      excluded[filter] = true
-    end
+local function replace_empty_key(request)
+  if (request.key or "") == "" then
+    request.key = "\0" -- the lowest possible key, as in etcd
   end
-  request.filters = nil
-  if next(excluded) == nil then
-    return false
-  end
-  return excluded
 end
 
--- Checks that the user may read the range, and returns the node's current revision. Replaces an empty key
--- in the request with the lowest possible key.
+-- Checks that the user may read the range, and returns the node's current revision.
 local function authorize(request)
-  if (request.key or "") == "" then
-    request.key = "\0" -- same as etcd
-  end
-  local probe = { prefix = prefix_of(request), keys_only = true, limit = 1 }
+  local probe = { prefix = watch_events.prefix_of(request), keys_only = true, limit = 1 }
   return messages.query("list", probe, { read = "local" }).index
 end
 
@@ -638,19 +478,21 @@ local function choose_id(session, requested)
   return id
 end
 
--- Validates a WatchCreateRequest, and returns a watcher that create() completes and starts. Raises a gRPC
--- error if the request is refused.
+-- Validates a WatchCreateRequest, and returns a watcher for start_watcher(). Raises a gRPC error
+-- if the request is refused.
 local function new_watcher(session, request)
-  local excluded = reduce_filters(request) -- The list must not stay in memory while authorize() waits.
+  -- The list of filters must not stay in memory while authorize() waits.
+  local excluded = watch_events.take_filters(request)
+  replace_empty_key(request)
   local current_revision = authorize(request)
   local start = request.start_revision or 0 -- 0 stands for the next revision.
   local has_end = not range.is_single(request) and request.range_end ~= "\0"
   if has_end and request.key >= request.range_end then
     messages.fail(codes.INVALID_ARGUMENT, "mvcc: watcher range is empty")
   end
-  local compacted = 0
+  local compact_revision = 0
   if start ~= 0 then
-    compacted = range.compact_revision()
+    compact_revision = range.compact_revision()
   end
   capacity.check(session.stream.req.user)
   return {
@@ -658,36 +500,28 @@ local function new_watcher(session, request)
     id = choose_id(session, request.watch_id or 0),
     request = request,
     excluded = excluded,
-    created = current_revision,
-    compacted = compacted,
+    created_revision = current_revision,
+    compact_revision = compact_revision,
     next_revision = start > 0 and start or current_revision + 1,
     is_quiet = true,
   }
 end
 
--- Handles a WatchCreateRequest. An invalid one is answered with a canceled watch, and the stream continues.
-local function create(session, request)
+-- Completes a new watcher, announces it to the client, and starts its task and those that it needs.
+local function start_watcher(session, watcher)
   local stream = session.stream
-  local watcher, err = messages.try(new_watcher, session, request)
-  if err and err.grpc_code == codes.UNAVAILABLE then
-    error(err, 0) -- The client retries on a new stream.
-  end
-  if err then
-    return stream:send {
-      header = messages.header(),
-      watch_id = NO_WATCH,
-      created = true,
-      canceled = true,
-      cancel_reason = err.message,
-    }
-  end
+  local request = watcher.request
   -- The lock keeps events and progress reports from preceding the response that announces the watch.
   local _ <close> = stream:lock()
   session.watchers[watcher.id] = watcher
-  stream:write { header = messages.header(watcher.created), watch_id = watcher.id, created = true }
-  watcher.first_key, watcher.end_key = bounds_of(request)
+  stream:write {
+    header = messages.header(watcher.created_revision),
+    watch_id = watcher.id,
+    created = true,
+  }
+  watcher.first_key, watcher.end_key = watch_events.bounds_of(request)
   watcher.variant = stream.req.format .. (request.prev_kv and "+" or "")
-  watcher.id_field = encode_id(stream.req.format, watcher.id)
+  watcher.id_field = watch_events.encode_id(stream.req.format, watcher.id)
   mk.task.spawn(run_watcher, session, watcher)
   session.created_count = session.created_count + 1
   if session.created_count == RELAY_WATCHES_MIN then
@@ -697,6 +531,24 @@ local function create(session, request)
   if request.progress_notify then
     start_reporting(session)
   end
+end
+
+-- Handles a WatchCreateRequest. An invalid one is answered with a canceled watch, and the stream continues.
+local function create(session, request)
+  local watcher, err = messages.try(new_watcher, session, request)
+  if err and err.grpc_code == codes.UNAVAILABLE then
+    error(err, 0) -- The client retries on a new stream.
+  end
+  if err then
+    return session.stream:send {
+      header = messages.header(),
+      watch_id = NO_WATCH,
+      created = true,
+      canceled = true,
+      cancel_reason = err.message,
+    }
+  end
+  start_watcher(session, watcher)
 end
 
 local function handle_request(session, request)
@@ -719,7 +571,8 @@ function watch.check(request)
   if not create_request then
     messages.fail(codes.INVALID_ARGUMENT, "expected a create_request")
   end
-  reduce_filters(create_request)
+  watch_events.take_filters(create_request)
+  replace_empty_key(create_request)
   authorize(create_request)
 end
 
