@@ -204,19 +204,20 @@ end
 local Tracker = {}
 Tracker.__index = Tracker
 
--- Returns the operations that store an incident, or delete it if it is nil, and add events to the outbox.
-local function build_ops(keys, name, version, incident, ...)
+-- Returns the operations that store an incident, or delete it if it is nil, and add the optional list
+-- `new_events` to the outbox.
+local function build_ops(keys, name, version, incident, new_events)
   local op = incident and "set" or "delete"
   local ops = { { op = op, key = keys.incidents .. name, value = incident, if_version = version } }
-  for _, event in ipairs { ... } do
+  for _, event in ipairs(new_events or {}) do
     table.insert(ops, { op = "set", key = keys.events .. event.id, value = event })
   end
   return ops
 end
 
 -- Applies build_ops(). If the command fails, the next survey leads to the same transition again.
-function Tracker:commit(name, incident, ...)
-  local ops = build_ops(self.keys, name, self.versions[name] or 0, incident, ...)
+function Tracker:commit(name, incident, new_events)
+  local ops = build_ops(self.keys, name, self.versions[name] or 0, incident, new_events)
   local _, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
   if err then
     mk.log.warn("notify: cannot record an incident", { incident = name, err = tostring(err) })
@@ -233,7 +234,7 @@ function Tracker:announce(name, previous, report, run)
     event.details.queue = run.queue
     event.details.run = run.id
   end
-  self:commit(name, incident, event)
+  self:commit(name, incident, { event })
 end
 
 -- Keeps the time since which each incident has needed a person without interruption.
@@ -296,7 +297,7 @@ function Tracker:resolve(name, incident)
   for i, message in ipairs(list_messages(incident)) do
     resolutions[i] = events.describe_problem(message.problem, message.node, RESOLVED)
   end
-  self:commit(name, NO_INCIDENT, table.unpack(resolutions))
+  self:commit(name, NO_INCIDENT, resolutions)
 end
 
 -- Handles a stored incident that the survey lacks, and resolves it once it has been quiet for resolve_ms.
@@ -321,38 +322,39 @@ function Tracker:on_unreported(name, incident, survey)
   end
 end
 
--- Returns the open and the quiet incidents by name, or nil if they cannot be read. Also updates
--- self.versions, which includes the invalid records, so that commit() can overwrite them.
+-- Returns the open and the quiet incidents by name, and the versions of their keys, or nil if they cannot be
+-- read. The versions include those of invalid records, so that commit() can overwrite them.
 function Tracker:load()
   local items = mk.kv.list(self.keys.incidents, { read = "local" })
   if not items then
     return nil
   end
-  local open = {}
-  self.versions = {}
+  local stored = {}
+  local versions = {}
   for _, item in ipairs(items) do
     local name = item.key:sub(#self.keys.incidents + 1)
-    self.versions[name] = item.version
+    versions[name] = item.version
     if is_incident(item.value) then
-      open[name] = item.value
+      stored[name] = item.value
     end
   end
-  return open
+  return stored, versions
 end
 
 function Tracker:step()
   local survey = take_survey(self.settings)
-  local open = self:load()
-  if not open then
+  local stored, versions = self:load()
+  if not stored then
     return
   end
+  self.versions = versions
   self:update_ages(survey)
   for _, name in ipairs(mk.unstable.sorted_keys(survey.reports)) do
-    self:on_reported(name, open[name], survey.reports[name], survey)
+    self:on_reported(name, stored[name], survey.reports[name], survey)
   end
-  for _, name in ipairs(mk.unstable.sorted_keys(open)) do
+  for _, name in ipairs(mk.unstable.sorted_keys(stored)) do
     if not survey.reports[name] then
-      self:on_unreported(name, open[name], survey)
+      self:on_unreported(name, stored[name], survey)
       mk.task.checkpoint()
     end
   end
@@ -392,7 +394,7 @@ local function take_over(keys, report)
     end
   end
   local version = record and record.version or 0
-  local ops = build_ops(keys, name, version, new_incident(report, incident), report.unsent)
+  local ops = build_ops(keys, name, version, new_incident(report, incident), { report.unsent })
   return mk.kv.txn(ops, { reserve = true }) ~= nil
 end
 
