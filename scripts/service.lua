@@ -1,7 +1,8 @@
 -- service: runs groups of virtual IP addresses and systemd units, each on at most one healthy node. See
 -- scripts/service.md for settings and guarantees. bundled:vip uses the same modules.
 --
---   service.group       shared settings, and the singleton of a group
+--   service.schema      the settings that both scripts have
+--   service.group       the singleton of a group, and the inspection of its parts on every node
 --   service.holder      starting, keeping and stopping a group on the node that holds it
 --   service.phases      the phases of the holder, and their transitions
 --   service.warmup      more time for a service that may be slow instead of broken
@@ -22,6 +23,7 @@
 local mk = require "moonkeeper"
 local groups = require "service.group"
 local rollout = require "service.rollout"
+local schema = require "service.schema"
 local systemd = require "service.systemd"
 
 local KIND = { name = "service", has_units = true }
@@ -33,7 +35,7 @@ local function check_parts(entry)
   if not entry.addresses and not entry.units then
     return "must have addresses, units or both"
   end
-  return groups.find_ttl_error(entry)
+  return schema.find_ttl_error(entry)
 end
 
 mk.config.declare({
@@ -43,17 +45,17 @@ mk.config.declare({
     min = 1,
     max = 32,
     unique = "name",
-    check = groups.find_duplicate,
+    check = schema.find_duplicate,
     items = {
       type = "table",
       check = check_parts,
-      fields = groups.fields {
+      fields = schema.fields {
         name = { type = "string", required = true, min = 1, max = 64, format = "name" },
         addresses = {
           type = "table",
           min = 1,
           max = 8,
-          items = { type = "table", fields = groups.ADDRESS_FIELDS },
+          items = { type = "table", fields = schema.ADDRESS_FIELDS },
         },
         units = {
           type = "table",

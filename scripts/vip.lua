@@ -4,6 +4,7 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 local groups = require "service.group"
+local schema = require "service.schema"
 
 local KIND = { name = "vip" }
 
@@ -12,10 +13,10 @@ local function find_duplicate(entries)
   for i, entry in ipairs(entries) do
     as_groups[i] = { addresses = { entry } }
   end
-  return groups.find_duplicate(as_groups)
+  return schema.find_duplicate(as_groups)
 end
 
-local fields = groups.fields(groups.ADDRESS_FIELDS)
+local fields = schema.fields(schema.ADDRESS_FIELDS)
 fields.exclusive = { type = "boolean", default = true }
 
 mk.config.declare({
@@ -25,7 +26,7 @@ mk.config.declare({
     min = 1,
     max = 32,
     check = find_duplicate,
-    items = { type = "table", check = groups.find_ttl_error, fields = fields },
+    items = { type = "table", check = schema.find_ttl_error, fields = fields },
   },
 }, {
   local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" },

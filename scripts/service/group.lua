@@ -28,18 +28,12 @@ local monitor = require "service.monitor"
 local nonexclusive = require "service.nonexclusive"
 local orders = require "service.orders"
 local parts = require "service.parts"
-local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
 -- An address alone is cheap to move, so bundled:vip ignores the node's stall_tolerance_ms.
 local VIP_TTL_MS = mk.lease.scale(5000)
--- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
--- the minimums are higher than those of mk.singleton.
-local TTL_MIN_MS = mk.lease.scale(4000)
-local UNITS_TTL_MIN_MS = mk.lease.scale(6000)
 local NONEXCLUSIVE_TTL_MS = 1500
-local NONEXCLUSIVE_TTL_MIN_MS = 1000
 local NONEXCLUSIVE_GRACE_MS = 2000 -- time to remove the address
 -- Time for the units to start, and then for the check to pass. The setting start_ms replaces both.
 local START_MS = 90000
@@ -55,6 +49,9 @@ local RETRY_MS = 1000
 local OBSERVE_MS = 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 local RELEASE_POLL_MS = 100
+local NEEDS_GUARD <const> = true
+local KEEPS_GUARD <const> = false -- The unit keeps the guard that it may have, but does not get one.
+local ANY_UNIT = "*"
 
 ---@class service.Kind How a script names its groups.
 ---@field name string Prefix of singletons and log messages.
@@ -123,73 +120,6 @@ local groups = {}
 local by_name = {} -- A group that is being restarted stays here, so that its units keep their guards.
 local has_labels = mk.task.event() -- set when the labels of the nodes are known
 
-groups.ADDRESS_FIELDS = {
-  address = { type = "string", required = true, check = address.find_error },
-  interface = { type = "string", required = true, min = 1, max = 15, format = "name" },
-}
-
---- Returns the schema of a group with the settings that both scripts have, in addition to `own`.
-function groups.fields(own)
-  local fields = mk.unstable.job.fields({
-    prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
-    check = probe.RULE,
-    interval_ms = probe.INTERVAL_RULE,
-    fall = probe.FALL_RULE,
-    rise = { type = "integer", min = 1, default = 2 },
-    stall_tolerance_ms = mk.unstable.job.setting "stall_tolerance_ms",
-    ttl_ms = { type = "integer", max = 600000 },
-  }, { "nodes", "labels" })
-  for name, rule in pairs(own) do
-    fields[name] = rule
-  end
-  return fields
-end
-
---- Returns an error message if the lease of a group with these settings is too short or ambiguous.
-function groups.find_ttl_error(entry)
-  if entry.stall_tolerance_ms then
-    return mk.unstable.lease.defaults.find_tolerance_error(entry)
-  end
-  if entry.exclusive == false then
-    if entry.ttl_ms and entry.ttl_ms < NONEXCLUSIVE_TTL_MIN_MS then
-      return ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS)
-    end
-    return nil
-  end
-  local min_ms = entry.units and UNITS_TTL_MIN_MS or TTL_MIN_MS
-  if not entry.ttl_ms or entry.ttl_ms >= min_ms then
-    return nil
-  end
-  return ("ttl_ms must be at least %d%s, or an election could stop a healthy holder"):format(
-    min_ms,
-    entry.units and " with units" or ""
-  )
-end
-
---- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of
---- the list has the fields `addresses` and `units`, both optional.
-function groups.find_duplicate(entries)
-  local first = {} -- by part, the position of the first element that has it
-  for i, entry in ipairs(entries) do
-    local listed = {}
-    for _, vip in ipairs(entry.addresses or {}) do
-      table.insert(listed, "the address " .. address.parse(vip.address).ip)
-    end
-    for _, unit in ipairs(entry.units or {}) do
-      table.insert(listed, "the unit " .. unit)
-    end
-    for _, part in ipairs(listed) do
-      if first[part] == i then
-        return ("element %d has %s twice"):format(i, part)
-      end
-      if first[part] then
-        return ("elements %d and %d both have %s"):format(first[part], i, part)
-      end
-      first[part] = i
-    end
-  end
-end
-
 -- ---- watching the host ---------------------------------------------------------------------------
 
 -- Returns true if this node may stop and guard the group's parts. On a host that the placement excludes,
@@ -203,19 +133,19 @@ local function is_placement_known(group)
   return not group.labels or has_labels.is_set
 end
 
--- Returns a table for guards.update(): a unit maps to true if it needs a guard, and to false if it keeps the
--- one that it may have. The guards of all other units are removed.
+-- Returns the table for guards.update(), which maps units to NEEDS_GUARD or KEEPS_GUARD. The guards of all
+-- other units are removed.
 local function list_managed_units()
   local units = {}
   -- An unmanaged unit keeps its guard even if it is no longer configured. Until the pins, which list the
   -- unmanaged units, are known, that could be any unit.
   if not orders.loaded.is_set then
-    units["*"] = false
+    units[ANY_UNIT] = KEEPS_GUARD
   end
   for _, pin in pairs(orders.list_pins()) do
     if pin.app == mk.info().app then
       for _, unit in ipairs(pin.units or {}) do
-        units[unit] = false
+        units[unit] = KEEPS_GUARD
       end
     end
   end
@@ -223,7 +153,7 @@ local function list_managed_units()
     -- A host that has been excluded keeps its guards, because its units may be enabled at boot.
     local needs_guard = is_placement_known(group) and may_touch(group)
     for _, unit in ipairs(group.units) do
-      units[unit] = needs_guard
+      units[unit] = needs_guard and NEEDS_GUARD or KEEPS_GUARD
     end
   end
   return units
@@ -261,7 +191,7 @@ end
 
 -- Updates group.states, observe_error and stray_unit. Returns the reason why the units cannot be managed, or
 -- nil. If they are installed in an unsuitable way, also rejects the version on trial.
-local function observe_units(group)
+local function inspect_units(group)
   local could_run_before = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
@@ -329,7 +259,7 @@ local function watch_host(group)
         is_prepared, reason = check.prepare(group)
       end
       if group.has_units then
-        local unit_error = observe_units(group)
+        local unit_error = inspect_units(group)
         reason = reason or unit_error
       end
     else
@@ -372,20 +302,23 @@ local function choose_renew_ms(group, ttl_ms)
   return math.min(RENEW_MS, ttl_ms // RENEWALS_PER_TTL_MIN)
 end
 
--- Returns the TTL of the group's singleton and its grace period, which is the time that the holder has to
--- stop.
-local function choose_timing(group)
-  local grace_ms = 0
+-- Returns the time that the holder has to stop.
+local function choose_grace_ms(group)
   if not group.is_exclusive then
-    grace_ms = NONEXCLUSIVE_GRACE_MS
-  elseif group.has_units then
-    grace_ms = group.stop_ms + systemd.KILL_MS + KEEP_MS
+    return NONEXCLUSIVE_GRACE_MS
   end
+  if group.has_units then
+    return group.stop_ms + systemd.KILL_MS + KEEP_MS
+  end
+  return 0
+end
+
+local function choose_ttl_ms(group, grace_ms)
   if group.ttl_ms then
-    return group.ttl_ms, grace_ms
+    return group.ttl_ms
   end
   if not group.kind.has_units and not group.stall_tolerance_ms then
-    return group.is_exclusive and VIP_TTL_MS or NONEXCLUSIVE_TTL_MS, grace_ms
+    return group.is_exclusive and VIP_TTL_MS or NONEXCLUSIVE_TTL_MS
   end
   -- The shortest TTL with which the group survives a stall of stall_tolerance_ms: about 19 s by default.
   local default = mk.unstable.lease.defaults.fit {
@@ -394,7 +327,7 @@ local function choose_timing(group)
     cleanup_ms = holder.cleanup_ms(group),
     tolerance_ms = group.stall_tolerance_ms,
   }
-  return default.ttl_ms, grace_ms
+  return default.ttl_ms
 end
 
 ---@return service.Vip
@@ -428,7 +361,8 @@ local function complete_settings(group)
 end
 
 local function start_singleton(group)
-  local ttl_ms, grace_ms = choose_timing(group)
+  local grace_ms = choose_grace_ms(group)
+  local ttl_ms = choose_ttl_ms(group, grace_ms)
   local start_ms
   if group.has_units then
     start_ms = group.stop_ms + group.start_ms -- A start first waits for leftovers to stop.
@@ -456,16 +390,15 @@ local function start_singleton(group)
     expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = start_ms,
   })
+end
+
+-- Gives the singleton the texts for its health problems.
+local function describe_singleton(group)
   local remedy = "Repair the service or the interface; under systemd, install conf/systemd/vip.conf"
   if group.has_units then
     remedy = "Repair the unit or the interface, or exclude this node with the nodes setting"
   end
   mk.unstable.singleton.describe(group.singleton, group.title, remedy)
-  if group.has_units then
-    mk.unstable.singleton.excuse_checks(group.singleton, function(held)
-      return carrier.may_stay(group, held)
-    end)
-  end
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
@@ -479,6 +412,12 @@ function groups.start(kind, title, group)
   rollout.record_version(group)
   complete_settings(group)
   start_singleton(group)
+  describe_singleton(group)
+  if group.has_units then
+    mk.unstable.singleton.excuse_checks(group.singleton, function(held)
+      return carrier.may_stay(group, held)
+    end)
+  end
   group.watcher = mk.task.spawn_daemon(watch_group, group)
   by_name[group.name] = group
   update_idle(group.name)
