@@ -150,11 +150,8 @@ local function find_successors(cluster, node)
   return running
 end
 
--- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of a delay.
-local function check_leadership(reasons, cluster, node)
-  if node.status.role ~= "leader" then
-    return
-  end
+-- Returns the names of the node's apps that no other voter runs.
+local function list_apps_missing_elsewhere(cluster, node)
   local elsewhere = {} -- set of the apps that another voter runs
   local missing = {}
   for _, member in ipairs(list_other_members(cluster, node)) do
@@ -169,6 +166,15 @@ local function check_leadership(reasons, cluster, node)
       missing[#missing + 1] = app.app
     end
   end
+  return missing
+end
+
+-- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of a delay.
+local function check_leadership(reasons, cluster, node)
+  if node.status.role ~= "leader" then
+    return
+  end
+  local missing = list_apps_missing_elsewhere(cluster, node)
   local hint = ""
   if #missing > 0 then
     hint = "; no other voter runs " .. table.concat(missing, ", ")
@@ -221,7 +227,7 @@ local function describe_failure(singleton, failure, version)
 end
 
 -- Returns why a singleton has failed to stop or has returned to the node during this drain, or nil.
-local function find_failure(singleton, version)
+local function find_singleton_failure(singleton, version)
   local text = describe_failure(singleton, singleton.stop_failure, version)
   if not text and singleton.has_stayed_up then
     text = describe_failure(singleton, singleton.drain_failure, version)
@@ -229,7 +235,26 @@ local function find_failure(singleton, version)
   return text
 end
 
-local function check_app(reasons, app, version)
+-- Returns why the drain has failed, or nil.
+local function find_failure(node, version)
+  for _, problem in ipairs(node.status.problems) do
+    -- The subject of this problem is the version of the drain record for which the handover has failed.
+    if problem.code == "drain_failed" and tonumber(problem.subject) >= version then
+      return problem.cause
+    end
+  end
+  for _, app in ipairs(node.status.apps) do
+    for _, singleton in ipairs(app.singletons) do
+      local failure = find_singleton_failure(singleton, version)
+      if failure then
+        return failure
+      end
+    end
+  end
+  return nil
+end
+
+local function check_drain_report(reasons, app, version)
   local report = app.drain
   -- The tasks that produce the report have been canceled, but the app's processes may still be running.
   if app.is_stopping then
@@ -249,13 +274,8 @@ local function check_app(reasons, app, version)
   end
 end
 
--- Adds the reasons that follow from the node's health problems. Returns why the drain has failed, or nil.
-local function check_problems(reasons, node, version)
+local function check_problems(reasons, node)
   for _, problem in ipairs(node.status.problems) do
-    -- The subject of this problem is the version of the drain record for which the handover has failed.
-    if problem.code == "drain_failed" and tonumber(problem.subject) >= version then
-      return problem.cause
-    end
     if problem.code == "drain_pending" then
       add(reasons, "%s", problem.cause)
     end
@@ -263,28 +283,21 @@ local function check_problems(reasons, node, version)
       add(reasons, "%s is still starting: %s", node.id, problem.cause)
     end
   end
-  return nil
 end
 
--- Adds the reasons that follow from the node's apps. Returns why the drain has failed, or nil.
 local function check_apps(reasons, cluster, node, version)
   local successors = find_successors(cluster, node)
   for _, app in ipairs(node.status.apps) do
     for _, singleton in ipairs(app.singletons) do
-      local failure = find_failure(singleton, version)
-      if failure then
-        return failure
-      end
       check_singleton(reasons, node, singleton, successors[singleton.name])
     end
     if cluster.apps[app.app] and cluster.apps[app.app].rollout then
       add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
     end
     if app.state ~= "failed" then
-      check_app(reasons, app, version)
+      check_drain_report(reasons, app, version)
     end
   end
-  return nil
 end
 
 -- Adds a reason for each member that does not apply the log. These come first, because the other reasons can
@@ -301,7 +314,7 @@ end
 ---@class drain.Check
 ---@field version integer Version of the drain record. Reports about older ones do not count.
 ---@field index integer Log index that the other voters must have stored.
----@field clear_ms integer? Time since which no obstacle has been found.
+---@field clear_since_ms integer? Time since which no obstacle has been found.
 local Check = {}
 Check.__index = Check
 
@@ -314,18 +327,18 @@ end
 
 --- Returns true if the last call found no obstacle, so that only its confirmation is outstanding.
 function Check:is_confirming()
-  return self.clear_ms ~= nil
+  return self.clear_since_ms ~= nil
 end
 
 --- Discards a partial confirmation. Must be called if the state of the cluster cannot be read.
 function Check:reset()
-  self.clear_ms = nil
+  self.clear_since_ms = nil
 end
 
 --- Continues with the version of the completion record, and ignores reports about older versions.
 function Check:advance(version)
   self.version = version
-  self.clear_ms = nil
+  self:reset()
 end
 
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
@@ -347,21 +360,20 @@ function Check:find_obstacles(cluster, node, now_ms)
     self:reset()
     return reasons
   end
-  check_leadership(reasons, cluster, node)
-  local failure = check_problems(reasons, node, self.version)
-  if not failure then
-    failure = check_apps(reasons, cluster, node, self.version)
-  end
+  local failure = find_failure(node, self.version)
   if failure then
     return { failure }, true
   end
+  check_leadership(reasons, cluster, node)
+  check_problems(reasons, node)
+  check_apps(reasons, cluster, node, self.version)
   if #reasons > 0 then
     prepend_lagging_nodes(reasons, cluster)
     self:reset()
     return reasons
   end
-  self.clear_ms = self.clear_ms or now_ms
-  if now_ms - self.clear_ms < CONFIRM_MS then
+  self.clear_since_ms = self.clear_since_ms or now_ms
+  if now_ms - self.clear_since_ms < CONFIRM_MS then
     add(reasons, "the apps have yet to confirm that they are idle")
   end
   return reasons
