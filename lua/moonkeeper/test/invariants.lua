@@ -8,152 +8,21 @@
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
+local effect_kinds = require "moonkeeper.test.effect_kinds"
 local expect = require "moonkeeper.test.expect"
-local mocks = require "moonkeeper.test.mocks"
 local names = require "moonkeeper.util.names"
 
 local ITEMS_SHOWN = 5
-local HTTP_ERROR_MIN = 400
+
+local runs = effect_kinds.runs
+local requests = effect_kinds.requests
+local format_time = effect_kinds.format_time
 
 local invariants = {}
 
--- By name, { name, where, message } for each check of the test (src/scenario/matches.h). The message says why
--- the check has selected nothing, and is HAS_MATCHED once it has.
+-- By name, { where, unmatched } for each check of the test. `unmatched` says why the check has selected
+-- nothing, and is nil once it has selected something.
 local checks = {}
-local HAS_MATCHED = ""
-
--- Formats a time like the timeline of a failed test.
-local function seconds(ms)
-  return ("%.6f s"):format(ms / 1000)
-end
-
--- An effect is a program run or an HTTP request. Each kind has these functions:
---   list(c, method, opts)  Returns the effects that the options select, and a name for them.
---   list_seen(c)           Returns a set of texts that summarize all effects.
---   identify(effect)       Returns a text that is the same for repetitions of the effect.
---   describe(effect)       Returns a line for the failure report.
-local runs = { noun = "run", verb = "started" }
-local requests = { noun = "request", verb = "received" }
-
-function runs.list(c, method, opts)
-  local wanted = {}
-  local programs = opts.program
-  if type(programs) ~= "table" then
-    programs = { programs }
-  end
-  if #programs == 0 then
-    expect.usage_error(method .. ": the list of programs is empty")
-  end
-  for _, name in ipairs(programs) do
-    if not mocks.is_program(c, name) then
-      expect.usage_error(
-        ("%s: unknown program %s; define it with c:program"):format(method, diff.show(name))
-      )
-    end
-    wanted[name] = true
-  end
-  local found = {}
-  for _, run in ipairs(c:programs()) do
-    if wanted[run.name] then
-      found[#found + 1] = run
-    end
-  end
-  return found, table.concat(programs, " or ")
-end
-
-function runs.identify(run)
-  if run.arguments == "" then
-    return run.name
-  end
-  return run.name .. " " .. run.arguments
-end
-
-function runs.list_seen(c)
-  local seen = {}
-  for _, run in ipairs(c:programs()) do
-    seen[runs.identify(run)] = true
-  end
-  return seen
-end
-
-function runs.describe(run)
-  local outcome = "is still running"
-  if run.signal then
-    outcome = ("was killed by SIG%s at %s"):format(run.signal, seconds(run.ended_ms))
-  elseif run.ended_ms then
-    outcome = ("exited with code %d at %s"):format(run.code, seconds(run.ended_ms))
-  end
-  return ("n%d started %s at %s, which %s"):format(
-    run.node,
-    diff.show(runs.identify(run)),
-    seconds(run.started_ms),
-    outcome
-  )
-end
-
-local function has_prefix(text, prefix)
-  return text:sub(1, #prefix) == prefix
-end
-
--- Returns true if a server could receive a request whose URL begins with `url`. Servers are defined by a
--- prefix too, so either text may be the longer one.
-local function has_server(c, url)
-  for prefix, mock in pairs(c.mocks) do
-    if mock.kind == "http" then
-      if has_prefix(url, prefix) or has_prefix(prefix, url) then
-        return true
-      end
-    end
-  end
-  return false
-end
-
--- Omits the requests that the server rejected or never processed, because they had no effect.
-function requests.list(c, method, opts)
-  if not has_server(c, opts.url) then
-    expect.usage_error(
-      ("%s: no server receives %s; define one with c:http_server"):format(method, opts.url)
-    )
-  end
-  local found = {}
-  for _, request in ipairs(c:http_requests()) do
-    local is_rejected = request.status and request.status >= HTTP_ERROR_MIN
-    if has_prefix(request.url, opts.url) and request.served and not is_rejected then
-      found[#found + 1] = request
-    end
-  end
-  return found, opts.url
-end
-
-function requests.identify(request)
-  if request.body == "" then
-    return request.method .. " " .. request.url
-  end
-  return request.method .. " " .. request.url .. " " .. request.body
-end
-
-function requests.list_seen(c)
-  local seen = {}
-  for _, request in ipairs(c:http_requests()) do
-    local outcome = request.served and request.status or "not served"
-    seen[("%s %s (%s)"):format(request.method, request.url, outcome)] = true
-  end
-  return seen
-end
-
-function requests.describe(request)
-  local outcome = "did not receive a response"
-  if request.delivered then
-    outcome = "received status " .. request.status
-  end
-  return ("n%d sent %s %s at %s and %s"):format(
-    request.node,
-    request.method,
-    request.url,
-    seconds(request.at_ms),
-    outcome
-  )
-end
 
 -- Returns a headline with one indented line per detail.
 local function format_failure(headline, details)
@@ -190,17 +59,17 @@ local function record_match(c, selection, opts)
   local filter = opts.where and core.locate(opts.where)
   local name = ("%s %s %s"):format(where, selection.subject, filter)
   if #selection.effects > 0 or opts.allow_empty then
-    checks[name] = { name, where, HAS_MATCHED }
+    checks[name] = { where = where }
   elseif not checks[name] then
-    checks[name] = { name, where, describe_unmatched(c, selection, opts) }
+    checks[name] = { where = where, unmatched = describe_unmatched(c, selection, opts) }
   end
 end
 
---- Returns the field `checks` of the test's report.
+--- Returns the field `checks` of the test's report, in the format of src/scenario/matches.h.
 function invariants.encode_checks()
   local list = core.array {}
-  for _, record in pairs(checks) do
-    table.insert(list, record)
+  for name, record in pairs(checks) do
+    table.insert(list, { name, record.where, record.unmatched or "" })
   end
   return core.msgpack.encode(list)
 end
@@ -310,6 +179,32 @@ function invariants.at_most_once(c, opts)
   return selection.effects
 end
 
+-- Returns the headline and the details of a failure for the keys that no effect has.
+local function describe_missing(c, selection, opts, missing)
+  local kind = selection.kind
+  local last = selection.effects[#selection.effects]
+  local context = ("there was no %s"):format(kind.noun)
+  if last then
+    context = ("the last %s had the key %s: %s"):format(
+      kind.noun,
+      diff.show(opts.key(last)),
+      kind.describe(last)
+    )
+  end
+  local keys = table.concat(missing, ", ", 1, math.min(#missing, ITEMS_SHOWN))
+  if #missing > ITEMS_SHOWN then
+    keys = keys .. ", ..."
+  end
+  local headline = ("by %s, %s had no %s for %d of %d keys"):format(
+    format_time(c:now_ms()),
+    selection.subject,
+    kind.noun,
+    #missing,
+    #opts.keys
+  )
+  return headline, { "missing: " .. keys, context }
+end
+
 function invariants.at_least_once(c, opts)
   local selection = select_effects(c, "check_at_least_once", opts)
   local seen = {}
@@ -326,30 +221,7 @@ function invariants.at_least_once(c, opts)
     end
   end
   if #missing > 0 then
-    local kind = selection.kind
-    local last = selection.effects[#selection.effects]
-    local context = ("there was no %s"):format(kind.noun)
-    if last then
-      context = ("the last %s had the key %s: %s"):format(
-        kind.noun,
-        diff.show(opts.key(last)),
-        kind.describe(last)
-      )
-    end
-    local keys = table.concat(missing, ", ", 1, math.min(#missing, ITEMS_SHOWN))
-    if #missing > ITEMS_SHOWN then
-      keys = keys .. ", ..."
-    end
-    fail(
-      ("by %s, %s had no %s for %d of %d keys"):format(
-        seconds(c:now_ms()),
-        selection.subject,
-        kind.noun,
-        #missing,
-        #opts.keys
-      ),
-      { "missing: " .. keys, context }
-    )
+    fail(describe_missing(c, selection, opts, missing))
   end
   return selection.effects
 end
@@ -369,15 +241,12 @@ function invariants.token_order(c, opts)
   local selection = select_effects(c, "check_token_order", opts)
   local newest = {}
   local kind = selection.kind
-  local token_of = opts.token
-  local get_key = opts.key or same_key
-  if not token_of then
-    if kind == requests then
-      expect.usage_error "check_token_order: url requires a token function"
-    end
-    token_of = environment_token
-    get_key = opts.key or environment_key
+  if not opts.token and kind == requests then
+    expect.usage_error "check_token_order: url requires a token function"
   end
+  local token_of = opts.token or environment_token
+  local default_key = opts.token and same_key or environment_key
+  local get_key = opts.key or default_key
   for _, effect in ipairs(selection.effects) do
     local token = tonumber((token_of(effect)))
     if not token then
