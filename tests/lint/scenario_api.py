@@ -22,14 +22,20 @@ INTERNAL_METHODS = {
         for name in (
             "check_progress",
             "check_status",
+            "check_unsettled",
             "fail",
+            "find_expected_status",
             "find_healthy_node",
-            "has_resumed",
+            "mark_page",
+            "record_down",
+            "record_up",
             "run",
             "sample",
             "settle",
-            "show_outage",
+            "show_outage_end",
+            "show_outage_start",
             "step",
+            "wait_for_resumption",
         )
     ),
 }

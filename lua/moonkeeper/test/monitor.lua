@@ -5,10 +5,10 @@
 -- worked for stable_ms. Each limit starts again with every new fault, because a long enough series of faults
 -- would exceed any limit.
 --
---   State       down_ms  up_ms
---   up          nil      set
---   down        set      nil
---   recovering  set      set    The work is up, but not yet for stable_ms.
+--   State       down_since_ms  up_since_ms
+--   up          nil            set
+--   down        set            nil
+--   recovering  set            set          The work is up, but not yet for stable_ms.
 --
 -- Periodic work reports a count instead of a boolean. It is up only in a sample in which the count has
 -- changed, and one such sample ends the outage.
@@ -53,13 +53,13 @@ monitor.outages = core.array {}
 ---@field is_eligible fun(node: test.Node): boolean
 ---@field limit_ms number The greater of max_outage_ms and max_unreported_ms.
 ---@field longest table The monitor's entry in monitor.outages.
----@field down_ms number? Start of the current outage.
----@field up_ms number? Time since which all samples have found the work up.
+---@field down_since_ms number? Start of the current outage.
+---@field up_since_ms number? Time since which all samples have found the work up.
 ---@field count number? The last number that `working` has returned. Only periodic work has one.
----@field recovered_ms number End of the last outage.
----@field excused_ms number The last time at which no healthy eligible node had a quorum.
----@field degraded_ms number The last time at which a member was down or cut off, which `status` reports.
----@field checked_ms number The last time at which the status was read.
+---@field recovered_at_ms number End of the last outage.
+---@field excused_at_ms number The last time at which no healthy eligible node had a quorum.
+---@field degraded_at_ms number The last time at which a member was down or cut off, which `status` reports.
+---@field checked_at_ms number The last time at which the status was read.
 ---@field is_shown boolean Whether the report shows the current outage.
 ---@field is_stopped boolean?
 local Monitor = { __name = "monitor" }
@@ -69,21 +69,21 @@ local function seconds(ms)
   return ("%.1f s"):format(ms / 1000)
 end
 
+-- These two functions test the state; see the table at the top. Neither is true while the work is recovering.
+local function is_up(self)
+  return self.down_since_ms == nil
+end
+
+local function is_down(self)
+  return self.up_since_ms == nil
+end
+
 -- Fails the test at the line that has started the monitor, and notes whether that cuts an outage short.
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
   failure.where = self.where
-  self.longest.is_cut_short = self.up_ms == nil
+  self.longest.is_cut_short = is_down(self)
   error(failure, 0)
-end
-
--- These two functions test the state; see the table at the top. Neither is true while the work is recovering.
-local function is_up(self)
-  return self.down_ms == nil
-end
-
-local function is_down(self)
-  return self.up_ms == nil
 end
 
 -- ---- the cluster ---------------------------------------------------------------------------------
@@ -183,27 +183,30 @@ local function watch_program(c, name)
   end
 end
 
--- Adds the start or the end of the current outage to the reports. A start is added only once, and an end only
--- after its start.
-function Monitor:show_outage(is_start, time_ms)
-  if self.is_shown == is_start then
+function Monitor:mark_page(is_start, time_ms)
+  local label = self.name .. " is down"
+  core.notify("cluster_mark", self.cluster.number, WHOLE_CLUSTER, label, is_start, time_ms)
+end
+
+-- Adds the start of the current outage to the reports, unless they already show it.
+function Monitor:show_outage_start()
+  if self.is_shown then
     return
   end
-  self.is_shown = is_start
-  core.notify(
-    "cluster_mark",
-    self.cluster.number,
-    WHOLE_CLUSTER,
-    self.name .. " is down",
-    is_start,
-    time_ms
-  )
-  if is_start then
-    fault_log.add_note(("%s has been down since %.3f s"):format(self.name, time_ms / 1000))
-  else
-    local length = seconds(time_ms - self.down_ms)
-    fault_log.add_note(("%s works again after %s"):format(self.name, length))
+  self.is_shown = true
+  self:mark_page(OUTAGE_START, self.down_since_ms)
+  fault_log.add_note(("%s has been down since %.3f s"):format(self.name, self.down_since_ms / 1000))
+end
+
+-- Adds the end of the current outage to the reports, if they show its start.
+function Monitor:show_outage_end()
+  if not self.is_shown then
+    return
   end
+  self.is_shown = false
+  self:mark_page(OUTAGE_END, self.up_since_ms)
+  local length = seconds(self.up_since_ms - self.down_since_ms)
+  fault_log.add_note(("%s works again after %s"):format(self.name, length))
 end
 
 -- Interprets a result of `working`. The first count shows no progress, because it has no predecessor.
@@ -212,6 +215,30 @@ local function shows_progress(value, previous_count)
     return value ~= (previous_count or value)
   end
   return value and value ~= core.null
+end
+
+-- Records a sample that has lasted from start_ms to now_ms, and has found the work down.
+function Monitor:record_down(start_ms, now_ms)
+  self.down_since_ms = self.down_since_ms or start_ms
+  self.up_since_ms = nil
+  if now_ms - self.down_since_ms >= self.limit_ms / SHOWN_OUTAGE_DIVISOR then
+    self:show_outage_start()
+  end
+end
+
+-- Records a sample that has found the work up. `is_count` is true for periodic work.
+function Monitor:record_up(now_ms, is_count)
+  self.up_since_ms = self.up_since_ms or now_ms
+  local is_stable = is_count or now_ms - self.up_since_ms >= self.stable_ms
+  if self.down_since_ms and is_stable then
+    self:show_outage_end()
+    -- clear_ms counts from recovered_at_ms. Periodic work looks down between any two counts, so clear_ms
+    -- might never pass if each count were a recovery. Only a gap that exceeds the limit is treated as one.
+    if not is_count or now_ms - self.down_since_ms > self.limit_ms then
+      self.recovered_at_ms = now_ms
+    end
+    self.down_since_ms = nil
+  end
 end
 
 -- Calls `working` once, and updates the state. A function that blocks must not suspend the limits, so the
@@ -228,24 +255,10 @@ function Monitor:sample()
   if is_count then
     self.count = value
   end
-  if not is_working then
-    self.down_ms = self.down_ms or start_ms
-    self.up_ms = nil
-    if now_ms - self.down_ms >= self.limit_ms / SHOWN_OUTAGE_DIVISOR then
-      self:show_outage(OUTAGE_START, self.down_ms)
-    end
-    return
-  end
-  self.up_ms = self.up_ms or now_ms
-  local is_stable = is_count or now_ms - self.up_ms >= self.stable_ms
-  if self.down_ms and is_stable then
-    self:show_outage(OUTAGE_END, self.up_ms)
-    -- clear_ms counts from recovered_ms. Periodic work looks down between any two counts, so clear_ms might
-    -- never pass if each count were a recovery. Only a gap that exceeds the limit is treated as one.
-    if not is_count or now_ms - self.down_ms > self.limit_ms then
-      self.recovered_ms = now_ms
-    end
-    self.down_ms = nil
+  if is_working then
+    self:record_up(now_ms, is_count)
+  else
+    self:record_down(start_ms, now_ms)
   end
 end
 
@@ -257,9 +270,9 @@ function Monitor:check_progress(nodes)
   local now_ms = core.now_ms()
   local node = self:find_healthy_node(nodes)
   if not node then
-    self.excused_ms = now_ms
+    self.excused_at_ms = now_ms
   end
-  local since_ms = math.max(self.down_ms, self.excused_ms)
+  local since_ms = math.max(self.down_since_ms, self.excused_at_ms)
   self.longest.length_ms = math.max(self.longest.length_ms, now_ms - since_ms)
   local fault_began_ms = fault_log.get_latest_times(self.cluster)
   since_ms = math.max(since_ms, fault_began_ms)
@@ -270,7 +283,7 @@ function Monitor:check_progress(nodes)
       self.name,
       seconds(self.max_outage_ms),
       node,
-      self.down_ms / 1000
+      self.down_since_ms / 1000
     )
   end
 end
@@ -285,36 +298,57 @@ local function is_disturbed_since(c, time_ms)
   return not are_all_quorate
 end
 
--- The status must fail when the work has been down for max_unreported_ms, and must pass when the work has
--- been up for clear_ms. Both periods count only from the last change in the cluster's health.
+-- Takes samples for up to stable_ms, and returns true once one finds the work up. A script can clear its
+-- problem a moment before the work shows an effect.
+function Monitor:wait_for_resumption()
+  local until_ms = core.now_ms() + self.stable_ms
+  repeat
+    core.sleep(self.poll_ms)
+    self:sample()
+  until not is_down(self) or core.now_ms() >= until_ms
+  return not is_down(self)
+end
+
+-- Returns "fail" if the work has been down for max_unreported_ms, "pass" if it has been up for clear_ms, and
+-- nil if the status may do either. Both periods count only from the last change in the cluster's health.
+function Monitor:find_expected_status(now_ms)
+  local c = self.cluster
+  local fault_began_ms, fault_ended_ms = fault_log.get_latest_times(c)
+  local steady_ms = math.max(self.degraded_at_ms, fault_began_ms, fault_ended_ms)
+  if is_down(self) then
+    if now_ms - math.max(steady_ms, self.down_since_ms) > self.max_unreported_ms then
+      return "fail"
+    end
+  elseif is_up(self) and not fault_log.is_active(c) then
+    if now_ms - math.max(steady_ms, self.recovered_at_ms) > self.clear_ms then
+      return "pass"
+    end
+  end
+  return nil
+end
+
+-- Enforces max_unreported_ms and clear_ms. `nodes` are the quorate nodes.
 function Monitor:check_status(nodes)
   local c = self.cluster
   local now_ms = core.now_ms()
-  local fault_began_ms, fault_ended_ms = fault_log.get_latest_times(c)
-  local steady_ms = math.max(self.degraded_ms, fault_began_ms, fault_ended_ms)
-  local must_fail = is_down(self)
-    and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
-  local must_pass = is_up(self)
-    and not fault_log.is_active(c)
-    and now_ms - math.max(steady_ms, self.recovered_ms) > self.clear_ms
-  local has_expectation = must_fail or must_pass
-  if not has_expectation or now_ms - self.checked_ms < STATUS_POLL_MS then
+  local expected = self:find_expected_status(now_ms)
+  if not expected or now_ms - self.checked_at_ms < STATUS_POLL_MS then
     return
   end
-  self.checked_ms = now_ms
+  self.checked_at_ms = now_ms
   local problem = find_status_error(c, nodes)
   -- A fault or a step of the test may have intervened while the status was read.
   if is_disturbed_since(c, now_ms) then
     return
   end
-  if must_fail and not problem and not self:has_resumed() then
+  if expected == "fail" and not problem and not self:wait_for_resumption() then
     self:fail(
       "%s was down for more than %s, but status reported no error\nThe outage began at %.6f s.",
       self.name,
       seconds(self.max_unreported_ms),
-      self.down_ms / 1000
+      self.down_since_ms / 1000
     )
-  elseif must_pass and problem and c:leader() then
+  elseif expected == "pass" and problem and c:leader() then
     self:fail(
       "status reported an error %s after the faults had ended and %s worked\n%s",
       seconds(self.clear_ms),
@@ -322,17 +356,6 @@ function Monitor:check_status(nodes)
       problem
     )
   end
-end
-
--- Returns true if a sample finds the work up within stable_ms. A script can clear its problem a moment before
--- the work shows an effect.
-function Monitor:has_resumed()
-  local until_ms = core.now_ms() + self.stable_ms
-  repeat
-    core.sleep(self.poll_ms)
-    self:sample()
-  until not is_down(self) or core.now_ms() >= until_ms
-  return not is_down(self)
 end
 
 function Monitor:step()
@@ -343,7 +366,7 @@ function Monitor:step()
   end
   local nodes, are_all_quorate = list_quorate_nodes(self.cluster)
   if not are_all_quorate then
-    self.degraded_ms = core.now_ms()
+    self.degraded_at_ms = core.now_ms()
   end
   if is_down(self) then
     self:check_progress(nodes)
@@ -375,10 +398,27 @@ local function is_status_clear(self)
   return not find_status_error(self.cluster, nodes)
 end
 
+-- Called when settle() has run out of time. That is a failure only if nothing is wrong with the cluster.
+function Monitor:check_unsettled(has_worked)
+  local c = self.cluster
+  local nodes, are_all_quorate = list_quorate_nodes(c)
+  if self.is_stopped or not are_all_quorate or fault_log.is_active(c) then
+    return
+  end
+  if has_worked then
+    self:fail(
+      "status still reports an error although %s has worked\n%s",
+      self.name,
+      find_status_error(c, nodes)
+    )
+  elseif self.max_outage_ms and not self:find_healthy_node(nodes) then
+    self:fail("%s is still down, and no node is eligible for it", self.name)
+  end
+end
+
 --- Waits until the work is up and the status is clear, or until the limits for both have passed. Meanwhile,
 --- the task of the monitor continues to enforce those limits.
 function Monitor:settle()
-  local c = self.cluster
   local wait_ms = 2 * (self.limit_ms + self.stable_ms + self.poll_ms + STATUS_POLL_MS)
   if self.max_unreported_ms then
     wait_ms = wait_ms + self.clear_ms
@@ -400,20 +440,7 @@ function Monitor:settle()
       return
     end
   end
-  local nodes, are_all_quorate = list_quorate_nodes(c)
-  -- The time is up. That is a failure only if nothing is wrong with the cluster.
-  if self.is_stopped or not are_all_quorate or fault_log.is_active(c) then
-    return
-  end
-  if has_worked then
-    self:fail(
-      "status still reports an error although %s has worked\n%s",
-      self.name,
-      find_status_error(c, nodes)
-    )
-  elseif self.max_outage_ms and not self:find_healthy_node(nodes) then
-    self:fail("%s is still down, and no node is eligible for it", self.name)
-  end
+  self:check_unsettled(has_worked)
 end
 
 function Monitor:stop()
@@ -469,10 +496,10 @@ function monitor.start(c, opts)
     max_unreported_ms = opts.max_unreported_ms,
     limit_ms = math.max(opts.max_outage_ms or 0, opts.max_unreported_ms or 0),
     is_shown = false,
-    excused_ms = now_ms,
-    degraded_ms = now_ms,
-    recovered_ms = now_ms,
-    checked_ms = now_ms,
+    excused_at_ms = now_ms,
+    degraded_at_ms = now_ms,
+    recovered_at_ms = now_ms,
+    checked_at_ms = now_ms,
     clear_ms = opts.clear_ms or CLEAR_FAILOVERS * c.failover_ms,
   }, Monitor)
   for name, default in pairs(DEFAULTS) do

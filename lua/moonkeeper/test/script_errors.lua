@@ -16,6 +16,7 @@
 -- node.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
+local error_texts = require "moonkeeper.test.error_texts"
 local fault_log = require "moonkeeper.test.fault_log"
 
 -- A fault or failed call explains errors for this long. Work that keeps failing for longer after the last
@@ -57,40 +58,6 @@ local REPEATED_PLACES = {
 local TRANSIENT_ERRORS =
   { "fenced: ", "not_leader: ", "outcome_unknown: ", "shutdown: ", "timeout: ", "unreachable: " }
 
--- The messages of Lua and of moonkeeper's argument checks for a mistake in the program.
-local PROGRAMMING_ERRORS = {
-  "attempt to [%a ]+ a [%w_.]+ value",
-  "attempt to compare ",
-  "attempt to perform 'n",
-  "attempt to divide by zero",
-  "attempt to %a+ a '%a+' with",
-  "attempt to yield ",
-  "bad argument #",
-  "on bad self",
-  "has no integer representation",
-  "index is nil",
-  "index is NaN",
-  "'for' %a+",
-  "stack overflow",
-  "non%-closable value",
-  "malformed pattern",
-  "invalid capture",
-  "invalid pattern",
-  "invalid replacement",
-  "invalid conversion '",
-  "invalid order function",
-  "in table for 'concat'",
-  "module '.-' not found",
-  "not enough memory",
-  "exceeded the CPU",
-  "unknown option '",
-  ":%d+: [%w_.]+%b(): .* must be ",
-  ":%d+: [%w_]+ must be an? .*, got ",
-}
-
--- The modules of the library that call a script's functions, and raise their errors again.
-local FORWARDING_MODULES = { "^api/task", "^api/lease", "^singleton" }
-
 ---@class script_errors.Event An uncaught error.
 ---@field node integer
 ---@field app string
@@ -114,6 +81,8 @@ local FORWARDING_MODULES = { "^api/task", "^api/lease", "^singleton" }
 -- fault is never tolerated, and the report needs no reason for that.
 local OBVIOUS_OBJECTION = ""
 local PROGRAMMING_OBJECTION = "This is a programming error. "
+
+local matches_any = error_texts.matches_any
 
 local script_errors = {}
 
@@ -146,15 +115,6 @@ end
 
 function script_errors.allow(c, pattern)
   table.insert(allowed[c], pattern)
-end
-
-local function matches_any(text, patterns)
-  for _, pattern in ipairs(patterns) do
-    if text:find(pattern) then
-      return true
-    end
-  end
-  return false
 end
 
 -- ---- explaining errors ---------------------------------------------------------------------------
@@ -250,29 +210,6 @@ local function runs_again(c, event)
   return (troubles[c].last_ms[site] or 0) > event.time_ms + TOLERANCE_MS
 end
 
-local function is_programming_error(event)
-  if matches_any(event.message, PROGRAMMING_ERRORS) then
-    return true
-  end
-  -- When a module of the library rejects an argument, it raises an error that begins with its caller's line.
-  -- The raiser is the module that has called error(), which is the second frame of the traceback.
-  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%S+)"
-  if not raiser or matches_any(raiser, FORWARDING_MODULES) then
-    return false
-  end
-  return matches_any(event.message, { "^%S+:%d+: ", "^[^:]+%.lua:%d+: " }) -- A path may have spaces.
-end
-
--- Any long pause can make a hook, a route or a reload callback exceed its time limit.
-local function is_time_limit(event)
-  local first_clause = event.message:match "^[^:]*"
-  if first_clause:find "^[%w ']+ exceeded [%w ']*timeout_ms$" then
-    return true
-  end
-  return matches_any(event.where, { "on_reload", "on_change" })
-    and event.message:find "^timed out" ~= nil
-end
-
 -- Returns true if no fault was active in the margin_ms up to time_ms.
 local function is_after_faults(c, time_ms, margin_ms)
   return not fault_log.was_active(c, time_ms - margin_ms, function(entry)
@@ -302,10 +239,10 @@ local function find_objection(c, event)
       AFTERMATH_MS // 1000
     )
   end
-  if is_time_limit(event) then
+  if error_texts.is_time_limit(event) then
     return nil
   end
-  if is_programming_error(event) then
+  if error_texts.is_programming_error(event) then
     return PROGRAMMING_OBJECTION
   end
   if not runs_again(c, event) then
@@ -386,10 +323,20 @@ end
 local function find_faulty_callback(c)
   local events = assert(core.request("cluster_events", c.number, { name = "callback_failed" }))
   for _, event in ipairs(events) do
-    if is_programming_error(event) and not matches_any(event.message, allowed[c]) then
+    if error_texts.is_programming_error(event) and not matches_any(event.message, allowed[c]) then
       return event
     end
   end
+end
+
+-- Returns one line about an error, and a key that is the same for errors that differ only in numbers.
+local function summarize(event)
+  local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
+  -- In the key, decimal and hexadecimal numbers become 0. That includes the line number, so the location is
+  -- put in front to keep the errors of different lines apart.
+  local location = text:match "^%S+:%d+:" or ""
+  local key = location .. text:gsub("%x*%d%x*", "0")
+  return text, key
 end
 
 -- Judges a cluster's script errors. Lists those that are tolerated, and keeps the first other one for amend.
@@ -397,11 +344,7 @@ end
 function script_errors.collect(c)
   local is_listed = {}
   for _, event in ipairs(list_errors(c)) do
-    local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
-    -- In the key, decimal and hexadecimal numbers become 0. That includes the line number, so the location is
-    -- put in front to keep the errors of different lines apart.
-    local location = text:match "^%S+:%d+:" or ""
-    local key = location .. text:gsub("%x*%d%x*", "0")
+    local text, key = summarize(event)
     local objection = find_objection(c, event)
     if objection and not first_error then
       first_error = event
@@ -416,7 +359,7 @@ function script_errors.collect(c)
     first_error = find_faulty_callback(c)
     first_objection = PROGRAMMING_OBJECTION
   end
-  if first_error and is_programming_error(first_error) then
+  if first_error and error_texts.is_programming_error(first_error) then
     core.notify "scenario_omit_clocks" -- Their offsets would distract from the mistake.
   end
   return first_error ~= nil

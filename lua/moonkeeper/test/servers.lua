@@ -52,13 +52,13 @@ end
 ---@field server servers.Server? Nil if the test has no server at the address.
 ---@field server_name string? The name that the script has requested for TLS.
 ---@field chunks string[] Data from the script that the reader has not fetched.
----@field ending table? The error that follows the last chunk.
----@field changed table An event that is set when `chunks` or `ending` changes.
+---@field read_error table? The error that follows the last chunk.
+---@field changed table An event that is set when `chunks` or `read_error` changes.
 ---@field reader table
 ---@field has_returned boolean? Whether the server's function has returned.
 ---@field is_gone boolean? Whether the connection was reset or refused.
----@field is_deaf boolean? Whether the network drops everything to the server.
----@field is_mute boolean? Whether the network drops everything from the server.
+---@field loses_requests boolean? Whether the network drops everything to the server.
+---@field loses_replies boolean? Whether the network drops everything from the server.
 ---@field cuts_reply boolean? Whether the connection is reset after half of the next reply.
 ---@field slow_until_ms number Time until which replies are held back.
 ---@field held servers.Message[]? A late message, and those that are stuck behind it.
@@ -66,12 +66,12 @@ local Connection = { __name = "connection" }
 Connection.__index = Connection
 
 -- Passes "accept", "data", "end" or "fail" to the script's socket, and retries while that is busy.
--- Returns false if the script has closed the socket. On a mute connection the input is lost, which the server
--- does not notice unless the connection is gone.
+-- Returns false if the script has closed the socket. If the connection loses replies, the server does not
+-- notice that unless the connection is gone.
 ---@param self servers.Connection
 local function deliver(self, input, data)
   local c = self.node.cluster
-  while not self.is_mute do
+  while not self.loses_replies do
     local _, err =
       core.request("node_socket_input", c.number, self.node.id, self.number, input, data or "")
     if not err or err.code ~= "busy" then
@@ -95,7 +95,7 @@ end
 -- Makes the server's reads fail once they have consumed `chunks`. The first error stays.
 ---@param self servers.Connection
 local function end_input(self, err)
-  self.ending = self.ending or err
+  self.read_error = self.read_error or err
   self.changed:set()
 end
 
@@ -103,12 +103,27 @@ end
 ---@param self servers.Connection
 local function fetch(self)
   self.changed:wait_until(function()
-    return self.chunks[1] or self.ending
+    return self.chunks[1] or self.read_error
   end)
   if self.chunks[1] then
     return table.remove(self.chunks, 1)
   end
-  return nil, self.ending, self.ending.reason == "closed"
+  return nil, self.read_error, self.read_error.reason == "closed"
+end
+
+---@return servers.Connection
+local function new_connection(node, number, address, server)
+  return setmetatable({
+    node = node,
+    number = number,
+    address = address,
+    server = server,
+    chunks = {},
+    changed = task.event(),
+    slow_until_ms = 0,
+    -- The reader buffers the results of fetch. Its size limit is too high to be reached.
+    reader = new_reader(fetch, math.maxinteger // 2),
+  }, Connection)
 end
 
 function Connection:receive(pattern)
@@ -192,7 +207,7 @@ function stream_events.data(self, data)
   if self.has_returned then -- The server has closed its socket, and TCP answers further data with a reset.
     return self:reset()
   end
-  if not self.ending then
+  if not self.read_error then
     table.insert(self.chunks, data)
   end
   self.changed:set()
@@ -234,10 +249,10 @@ end
 ---@param self servers.Connection
 local function apply_lasting_fault(self, fault)
   if fault == "lose_request" then
-    self.is_deaf = true
+    self.loses_requests = true
   end
-  if self.is_deaf or fault == "lose_reply" then
-    self.is_mute = true
+  if self.loses_requests or fault == "lose_reply" then
+    self.loses_replies = true
   end
   if fault == "partial" then
     self.cuts_reply = true
@@ -250,18 +265,18 @@ end
 local function on_stream_event(self, message)
   apply_lasting_fault(self, message.fault)
   -- After lost data, the server must not see a normal end of the stream.
-  local is_abandoned = self.is_deaf and message.event == "close"
+  local is_abandoned = self.loses_requests and message.event == "close"
   if message.event == "reset" or is_abandoned then
     return drop(self)
   end
-  if self.is_deaf then
+  if self.loses_requests then
     return
   end
   if message.fault == "slow" then
     self.slow_until_ms = core.now_ms() + message.delay_ms
   end
   if message.fault == "refuse" then
-    self.is_deaf = true
+    self.loses_requests = true
     core.sleep(message.delay_ms)
     return fail(
       self,
@@ -301,17 +316,8 @@ local function on_event(network, node, message, number)
   local key = ("%d/%d"):format(node.id, number)
   local protocol = message.is_datagram and "udp" or "tcp"
   if message.event == "connect" then
-    network.connections[key] = setmetatable({
-      node = node,
-      number = number,
-      address = message.data,
-      server = network[protocol][message.data],
-      chunks = {},
-      changed = task.event(),
-      slow_until_ms = 0,
-      -- The reader buffers the results of fetch. Its size limit is too high to be reached.
-      reader = new_reader(fetch, math.maxinteger // 2),
-    }, Connection)
+    network.connections[key] =
+      new_connection(node, number, message.data, network[protocol][message.data])
   end
   local connection = network.connections[key]
   if message.event == "close" or message.event == "reset" then

@@ -30,16 +30,16 @@ local ARGV_NAME = 4
 local ARGV_ARGUMENTS = 5
 local EXIT_NOT_ACTIVE = 3
 
--- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`, and all but
--- `stop` then start it. If the unit is not running, one with `if_inactive` only returns that result.
+-- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`, and then
+-- starts it if it has `starts`. If the unit is not running, one with `if_inactive` only returns that result.
 local JOBS = {
-  start = {},
+  start = { starts = true },
   stop = { stops = true },
-  restart = { stops = true },
-  reload = { if_inactive = { code = 1, stderr = "the unit is not active\n" } },
-  ["reload-or-restart"] = {},
-  ["try-restart"] = { stops = true, if_inactive = {} },
-  ["try-reload-or-restart"] = { if_inactive = {} },
+  restart = { stops = true, starts = true },
+  reload = { starts = true, if_inactive = { code = 1, stderr = "the unit is not active\n" } },
+  ["reload-or-restart"] = { starts = true },
+  ["try-restart"] = { stops = true, starts = true, if_inactive = {} },
+  ["try-reload-or-restart"] = { starts = true, if_inactive = {} },
 }
 
 ---@class hosts.LeaseUnit
@@ -51,7 +51,7 @@ local JOBS = {
 ---@class hosts.Systemd Systemd.attach lists further fields, which a test may change.
 ---@field c test.Cluster
 ---@field net hosts.Network
----@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name. Ended ones remain.
+---@field leases table<string, hosts.LeaseUnit> By lease_key(). Ended ones remain.
 ---@field detached table<string, true> The lease units that have a marker file, by the same key.
 ---@field kept table<string, true> The lease units whose cleanup command a second marker file has disabled.
 ---@field guards table<integer, table<string, true>> The guarded units of each node.
@@ -61,9 +61,13 @@ local JOBS = {
 local Systemd = {}
 Systemd.__index = Systemd
 
+local function lease_key(node, name)
+  return node .. name
+end
+
 -- Returns the lease unit of that name on the node, if it is running.
 function Systemd:find_lease(node, name)
-  local lease = self.leases[node .. name]
+  local lease = self.leases[lease_key(node, name)]
   if lease and self.c:now_ms() < lease.until_ms then
     return lease
   end
@@ -106,7 +110,7 @@ end
 -- Makes the lease unit kill its running units at a new time. A busy unit survives that.
 function Systemd:set_deadline(node, lease, until_ms)
   lease.until_ms = until_ms
-  if self.detached[node .. lease.name] then
+  if self.detached[lease_key(node, lease.name)] then
     until_ms = math.huge
   end
   for _, unit in ipairs(lease.units) do
@@ -190,7 +194,7 @@ function Systemd:run_job(node, job, unit)
   if job.stops then
     self:stop_unit(node, unit, NO_DELAY)
   end
-  if job == JOBS.stop then
+  if not job.starts then
     return {}
   end
   if self.is_broken[node] then
@@ -224,14 +228,20 @@ function Systemd:run_is_active(node, units)
   return { run_ms = self.show_ms, stdout = table.concat(lines), code = code }
 end
 
-function Systemd:run_systemctl(node, argv)
-  local units = {}
+-- Returns the verb of a systemctl command and its units, without the options.
+local function parse_systemctl(argv)
+  local words = {}
   for i = 2, #argv do
     if not argv[i]:find "^%-%-" then
-      table.insert(units, argv[i])
+      table.insert(words, argv[i])
     end
   end
-  local verb = table.remove(units, 1) -- The first argument that is not an option is the verb.
+  local verb = table.remove(words, 1)
+  return verb, words
+end
+
+function Systemd:run_systemctl(node, argv)
+  local verb, units = parse_systemctl(argv)
   if argv[#argv] == "ServiceWatchdogs" then
     return {
       stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
@@ -261,10 +271,10 @@ function Systemd:run_systemd_run(node, argv)
     units[#units + 1] = unit
   end
   self.last_pid = self.last_pid + 1
-  self.detached[node .. name] = nil
-  self.kept[node .. name] = nil
+  self.detached[lease_key(node, name)] = nil
+  self.kept[lease_key(node, name)] = nil
   local lease = { name = name, pid = self.last_pid, units = units }
-  self.leases[node .. name] = lease
+  self.leases[lease_key(node, name)] = lease
   local watchdog_ms = tonumber(command:match "WatchdogSec=(%d+)ms")
   self:set_deadline(node, lease, self.c:now_ms() + watchdog_ms + WATCHDOG_LATE_MS)
 end
@@ -274,11 +284,11 @@ end
 function Systemd:set_marker(node, path, is_set)
   local name = path:gsub("^/run/moonkeeper%-%l+%-(.*)", "moonkeeper-lease-%1.service")
   if path:find "^/run/moonkeeper%-kept%-" then
-    self.kept[node .. name] = is_set
+    self.kept[lease_key(node, name)] = is_set
     return
   end
   local lease = self:find_lease(node, name)
-  self.detached[node .. name] = is_set
+  self.detached[lease_key(node, name)] = is_set
   if lease then
     self:set_deadline(node, lease, lease.until_ms)
   end
@@ -301,11 +311,19 @@ function Systemd:run_systemd_notify(node, argv)
   end
 end
 
+function Systemd:wait_until_stopped(node, unit)
+  local period = self.net:find(unit, node)
+  while period and self.c:now_ms() < period.until_ms do
+    self.c:run_for(math.max(1, math.min(STOP_POLL_MS, period.until_ms - self.c:now_ms())))
+  end
+end
+
 -- Imitates the script that stops its arguments one after the other. Like a real stop job, the stop of a unit
 -- continues if the script is killed.
 function Systemd:run_stop_script(node, argv)
   local lease_name = argv[ARGV_NAME]
-  local has_marker = self.detached[node .. lease_name] or self.kept[node .. lease_name]
+  local has_marker = self.detached[lease_key(node, lease_name)]
+    or self.kept[lease_key(node, lease_name)]
   local is_cleanup = argv[ARGV_SCRIPT]:find "unmanaged" -- Only the cleanup command looks for the markers.
   if has_marker and is_cleanup then
     return
@@ -319,10 +337,7 @@ function Systemd:run_stop_script(node, argv)
       return { code = 1, stderr = "Job failed" }
     end
     if self:stop_unit(node, unit, self.stop_ms[unit] or DEFAULT_STOP_MS) then
-      local period = self.net:find(unit, node)
-      while period and self.c:now_ms() < period.until_ms do
-        self.c:run_for(math.max(1, math.min(STOP_POLL_MS, period.until_ms - self.c:now_ms())))
-      end
+      self:wait_until_stopped(node, unit)
     end
   end
   local stops_lease = argv[ARGV_SCRIPT]:find 'systemctl stop %S+ "%$0"'
@@ -351,6 +366,19 @@ function Systemd:run_guard_script(node, argv)
   self.guards[node] = guarded
 end
 
+-- Imitates the script that kills units. It has their names in its text, in quotes.
+function Systemd:run_kill_script(node, script)
+  if self.cannot_stop == node then
+    return
+  end
+  for unit in script:gmatch "'(.-)'" do
+    if self.busy[node] == unit then
+      return { run_ms = FOREVER_MS } -- The script repeats the unmount until it is killed.
+    end
+    self:stop_unit(node, unit, NO_DELAY)
+  end
+end
+
 -- Recognizes the scripts of bundled:service. Any other one succeeds without an effect.
 function Systemd:run_shell(node, argv)
   local script = argv[ARGV_SCRIPT] or ""
@@ -365,15 +393,8 @@ function Systemd:run_shell(node, argv)
     return self:end_lease(node, argv[ARGV_NAME])
   elseif script:find "have_stopped" then
     return self:run_stop_script(node, argv)
-  end
-  local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
-  if is_kill_script and self.cannot_stop ~= node then
-    for unit in script:gmatch "'(.-)'" do -- This script has the names of the units in its text, in quotes.
-      if self.busy[node] == unit then
-        return { run_ms = FOREVER_MS } -- The script repeats the unmount until it is killed.
-      end
-      self:stop_unit(node, unit, NO_DELAY)
-    end
+  elseif script:find "%-%-job%-mode=ignore%-dependencies" then
+    return self:run_kill_script(node, script)
   end
 end
 
