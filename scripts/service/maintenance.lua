@@ -50,9 +50,8 @@ local RETRY_MS = 200
 local UNREADABLE_MS = 3000 -- time for which other hosts wait for one that cannot read its file
 local CLAIM_MS = 5000 -- time for the pinned host to take the singleton, in addition to its health checks
 
--- Arguments of commit_pin() and pin_here().
+-- Arguments of delete_pin() and pin_here().
 local NO_HOLDER <const> = nil
-local DELETE_PIN <const> = nil
 local COMPLETE <const> = true
 local INCOMPLETE <const> = false
 
@@ -109,6 +108,11 @@ local function commit_pin(group, held, pin)
   end
   orders.wait(has_pin_changed, RETRY_MS)
   return false
+end
+
+-- Tries once to delete the pin.
+local function delete_pin(group, held)
+  commit_pin(group, held, nil)
 end
 
 -- Pins the group to this host and returns true. Returns nothing if the order is withdrawn first.
@@ -206,7 +210,7 @@ function maintenance.unpin(group, held)
     end
   end
   while orders.get_pin(group) do
-    commit_pin(group, held, DELETE_PIN)
+    delete_pin(group, held)
   end
   return true
 end
@@ -224,7 +228,14 @@ function maintenance.mark(group)
   if not group.has_units then
     return true
   end
-  return systemd.set_marker(group, true)
+  return systemd.create_marker(group)
+end
+
+-- Removes the marker of a group with units, and retries until that succeeds.
+local function remove_marker(group)
+  while group.has_units and not systemd.remove_marker(group) do
+    mk.task.sleep(RETRY_MS)
+  end
 end
 
 --- Returns when the group has been pinned to this host on an operator's order, and marked.
@@ -240,9 +251,7 @@ function maintenance.wait_until_marked(group, held)
         return
       end
       refuse(group, reason)
-      while group.has_units and not systemd.set_marker(group, false) do
-        mk.task.sleep(RETRY_MS)
-      end
+      remove_marker(group)
     end
     -- The order is gone, but a pin may exist: marking has failed, or a write with an unknown outcome has
     -- taken effect after all.
@@ -378,23 +387,27 @@ end
 ---@field ordered_ms integer When the host entered the state "returning".
 ---@field started_ms integer? Since when it has had no excuse. Each excuse resets the timer.
 
--- Updates the timer, and returns true if it has expired.
+-- Stops the timer while this host has an excuse, and otherwise starts it or lets it run.
 ---@param timer service.ClaimTimer
-local function is_claim_late(group, timer)
+local function update_claim_timer(group, timer)
   if is_claim_excused(group.singleton, timer.ordered_ms) then
     timer.started_ms = nil
-    return false
+  elseif not timer.started_ms then
+    timer.started_ms = mk.time.now_ms()
   end
-  timer.started_ms = timer.started_ms or mk.time.now_ms()
-  return mk.time.now_ms() - timer.started_ms >= claim_ms(group)
+end
+
+---@param timer service.ClaimTimer
+local function has_claim_expired(group, timer)
+  return timer.started_ms ~= nil and mk.time.now_ms() - timer.started_ms >= claim_ms(group)
 end
 
 -- Takes one step toward "managed". The parts must stop first, because the pin keeps other hosts waiting.
-local function give_up(group)
+local function abandon_claim(group)
   if group.may_be_detached then
     evict(group)
   else
-    commit_pin(group, NO_HOLDER, DELETE_PIN)
+    delete_pin(group, NO_HOLDER)
   end
 end
 
@@ -404,10 +417,11 @@ function maintenance.watch(group)
   local claim_timer -- exists only in the state "returning"
   while true do
     local state = find_state(group)
-    if state ~= "returning" then
+    if state == "returning" then
+      claim_timer = claim_timer or { ordered_ms = mk.time.now_ms() }
+      update_claim_timer(group, claim_timer)
+    else
       claim_timer = nil
-    elseif not claim_timer then
-      claim_timer = { ordered_ms = mk.time.now_ms() }
     end
     if state ~= "returning" and state ~= "orphaned" then
       group.eviction_error = nil
@@ -415,10 +429,10 @@ function maintenance.watch(group)
     local is_end_forced = state ~= "managed" and orders.get(group).is_forced
     if state == "orphaned" then
       evict(group)
-    elseif state == "returning" and is_claim_late(group, claim_timer) then
-      give_up(group)
+    elseif state == "returning" and has_claim_expired(group, claim_timer) then
+      abandon_claim(group)
     elseif is_end_forced and not group.may_be_detached then
-      commit_pin(group, NO_HOLDER, DELETE_PIN)
+      delete_pin(group, NO_HOLDER)
     end
     orders.update_idle(group)
     -- A managed group needs no polling. If a timer is left, however, the loop must run again to discard it.

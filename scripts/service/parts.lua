@@ -17,8 +17,9 @@ local systemd = require "service.systemd"
 
 local RETRY_MIN_MS = 50
 local RETRY_MAX_MS = 1000
-local READ_MS = 200
-local ASK_MS = 250
+local READ_MS = 200 -- time limit of a local read of a lock
+local UNLOCK_POLL_MS = 100
+local ASK_MS = 250 -- time limit of an inquiry about the leftovers of another node
 local ASK_INTERVAL_MS = 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local OBSERVE_MS = 2000 -- interval at which units are observed while they stop
@@ -28,6 +29,24 @@ local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- The quorum guard waits 
 
 local me = mk.info().id
 local TOPIC = "service.leftovers/" .. mk.info().app
+
+--- Returns true if the list `units` has all elements of the list `wanted`.
+function parts.covers(units, wanted)
+  local listed = {}
+  for _, unit in ipairs(units) do
+    listed[unit] = true
+  end
+  for _, unit in ipairs(wanted) do
+    if not listed[unit] then
+      return false
+    end
+  end
+  return true
+end
+
+function parts.has_unit(units, unit)
+  return parts.covers(units, { unit })
+end
 
 -- ---- locks ---------------------------------------------------------------------------------------
 
@@ -40,7 +59,7 @@ local function unit_key(unit)
   return parts.UNIT_LOCKS .. unit .. "/owner"
 end
 
-local has_read = false -- whether may_be_owner() has ever succeeded in reading a lock
+local has_read_any_lock = false -- whether may_be_owner() has ever succeeded in reading a lock
 
 -- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A read that
 -- times out is repeated while there is a leader. A node that has never had a quorum cannot answer even a
@@ -49,11 +68,11 @@ local function may_be_owner(key, owner)
   repeat
     local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
     if not err then
-      has_read = true
+      has_read_any_lock = true
       return value == owner
     end
   until err.code ~= "timeout" or not mk.raft.status().leader_id
-  return has_read
+  return has_read_any_lock
 end
 
 --- Returns the values of the group's locks by key.
@@ -101,6 +120,11 @@ function parts.find_unmanaged_owner(group)
   end
 end
 
+--- Returns true if the group is waiting to start again on this host after a failed unmount.
+function parts.is_kept(group)
+  return mk.unstable.singleton.state(group.singleton).is_kept
+end
+
 --- Returns the services that any host has kept, by name. `remains` lists the mounts of each.
 function parts.list_kept()
   return mk.unstable.singleton.list_kept "service/"
@@ -114,7 +138,7 @@ local function has_kept_mount(group)
   end
   for _, kept in pairs(parts.list_kept()) do
     for _, mount in ipairs(kept.remains) do
-      if parts.covers(group.units, { mount }) then
+      if parts.has_unit(group.units, mount) then
         return true
       end
     end
@@ -177,7 +201,8 @@ function parts.find_locked_unit(group)
   end
 end
 
---- Waits until no node has locked the part, which is { unit } or { vip }.
+--- Waits until no node has locked the part.
+---@param part { unit: string?, vip: service.Vip? } Exactly one of the fields is set.
 function parts.wait_unlocked(part, timeout_ms)
   local until_ms = mk.time.now_ms() + timeout_ms
   local key = part.vip and address_key(part.vip) or unit_key(part.unit)
@@ -186,7 +211,7 @@ function parts.wait_unlocked(part, timeout_ms)
     if owner == nil and not err then
       return true
     end
-    mk.task.sleep(ASK_INTERVAL_MS)
+    mk.task.sleep(UNLOCK_POLL_MS)
   until mk.time.now_ms() >= until_ms
   return nil, "another node may still be running it"
 end
@@ -262,11 +287,6 @@ function parts.stop_units(group, states)
   return systemd.stop(group, systemd.KILL_MS) -- also ends the lease unit, and verifies the result
 end
 
---- Returns true if the group is waiting to start again on this host after a failed unmount.
-function parts.is_kept(group)
-  return mk.unstable.singleton.state(group.singleton).is_kept
-end
-
 --- Stops the group's units on this host, unless they are unmanaged or kept here. Fails if they belong to
 --- another service on this node.
 function parts.stop_leftover_units(group)
@@ -293,6 +313,8 @@ function parts.stop_leftover_units(group)
   mk.log.warn("service: stopping leftover units", { service = group.name })
   return parts.stop_units(group, states)
 end
+
+-- ---- waiting for the leftovers of other nodes ----------------------------------------------------
 
 --- Answers the holders that wait for this node's leftovers. find_group(name) returns one of this node's
 --- groups, or nil. The answer is "unknown" if there is no such group, "stopping" while the holder must wait,
@@ -321,22 +343,8 @@ function parts.is_rolling_out(group)
 end
 
 -- Returns true until every node has had the time to see the group, and to stop or kill its leftovers.
-local function is_new(group)
+local function may_have_leftovers(group)
   return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS
-end
-
---- Returns true if the list `units` has all elements of the list `wanted`.
-function parts.covers(units, wanted)
-  local listed = {}
-  for _, unit in ipairs(units) do
-    listed[unit] = true
-  end
-  for _, unit in ipairs(wanted) do
-    if not listed[unit] then
-      return false
-    end
-  end
-  return true
 end
 
 -- Returns true if the answer comes from a node whose settings lack the group or one of its units.
@@ -348,7 +356,7 @@ local function lacks_units(answer, group)
 end
 
 -- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
--- The wait ends in any case once is_new() is false.
+-- The wait ends in any case once may_have_leftovers() is false.
 --
 --   Answer                      The wait continues
 --   "stopping"                  always
@@ -357,12 +365,12 @@ end
 --   a timeout                   if the node has ever said "stopping", or else until TIMEOUTS_MAX
 --   all units, or other errors  never
 local function wait_for_node(node, group)
-  local is_stopping = false
+  local has_said_stopping = false
   local timeouts = 0
-  while is_new(group) do
+  while may_have_leftovers(group) do
     local answer, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
     if answer == "stopping" then
-      is_stopping = true
+      has_said_stopping = true
     elseif lacks_units(answer, group) then
       if not mk.health.trial() then
         return
@@ -373,7 +381,7 @@ local function wait_for_node(node, group)
       end
     elseif err and err.code == "timeout" then
       timeouts = timeouts + 1
-      if not is_stopping and timeouts >= TIMEOUTS_MAX then
+      if not has_said_stopping and timeouts >= TIMEOUTS_MAX then
         return
       end
     else

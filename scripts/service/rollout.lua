@@ -110,7 +110,7 @@ local function is_placed_on(entry, node)
 end
 
 -- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or false.
-local function find_error(entries)
+local function find_objection(entries)
   for _, entry in ipairs(entries) do
     if is_placed_on(entry, me) then
       local states = systemd.observe(entry)
@@ -175,6 +175,17 @@ local function validate_changes(entries)
   end
 end
 
+-- Returns the set of the units of all current groups.
+local function collect_managed_units()
+  local managed = {}
+  for _, group in pairs(groups) do
+    for _, unit in ipairs(group.units) do
+      managed[unit] = true
+    end
+  end
+  return managed
+end
+
 --- Raises an error if the entries of a version on trial cannot run on some host. Otherwise, remembers them
 --- and the present units for validate_stop() and admit().
 function rollout.validate(entries)
@@ -188,18 +199,13 @@ function rollout.validate(entries)
   for _, entry in ipairs(entries) do
     next_entries[entry.name] = entry
   end
-  previous_units = {}
-  for _, group in pairs(groups) do
-    for _, unit in ipairs(group.units) do
-      previous_units[unit] = true
-    end
-  end
+  previous_units = collect_managed_units()
 end
 
 -- Returns this app's *kept* services by name: those that stay on a node after a failed unmount (see
 -- service.holder). Each has that `node`, and its mounts in `remains`. Every node judges a version by all of
 -- them, because the node that has kept a service may be restarting.
-local function list_kept()
+local function list_own_kept()
   local own = {}
   for name, kept in pairs(parts.list_kept()) do
     if kept.app == APP then
@@ -221,7 +227,7 @@ local function find_abandoned_mount(name, kept, entry)
     units = entry.units or {}
   end
   for i = #kept.remains, 1, -1 do -- Units stop in reverse order, so the stop has failed at the last mount.
-    if not parts.covers(units, { kept.remains[i] }) then
+    if not parts.has_unit(units, kept.remains[i]) then
       return describe_failed_stop(name, kept.node, kept.remains[i])
     end
   end
@@ -230,7 +236,7 @@ end
 --- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
 --- start it on that host with its mounts. The reconciler then restores the previous entries.
 function rollout.validate_stop(group)
-  local kept = group.has_units and list_kept()[group.name]
+  local kept = group.has_units and list_own_kept()[group.name]
   local reason = kept and find_abandoned_mount(group.name, kept, next_entries[group.name])
   if reason then
     error(reason, 0)
@@ -303,7 +309,7 @@ end
 -- Applies the rule of validate_stop() to a version that has restarted the app. A kept service that is no
 -- longer configured has no group to check it, so every group does.
 local function reject_if_abandoned(group, trial)
-  local kept = list_kept()
+  local kept = list_own_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
     if name == group.name or not groups[name] then
       local reason = find_abandoned_mount(name, kept[name], groups[name])
@@ -323,7 +329,7 @@ function rollout.watch_kept(group)
       return
     end
     local failure = mk.unstable.singleton.state(group.singleton).check_failure
-    local kept = failure and list_kept()[group.name]
+    local kept = failure and list_own_kept()[group.name]
     if kept then
       local mount = kept.remains[#kept.remains]
       trial:fail(("%s, and %s"):format(describe_failed_stop(group.name, me, mount), failure))
@@ -335,7 +341,7 @@ end
 -- Returns a message, which extends the trial, while a service that this host has kept is not eligible here.
 -- The wait is limited, because the reservation of a service that the host does not claim expires.
 local function find_ineligible_service()
-  local kept = list_kept()
+  local kept = list_own_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
     local group = kept[name].node == me and groups[name]
     if group and not mk.unstable.singleton.state(group.singleton).is_eligible then
@@ -410,11 +416,8 @@ end
 
 -- Returns the set of the units and addresses of all current groups.
 local function collect_managed_names()
-  local managed = {}
+  local managed = collect_managed_units()
   for _, group in pairs(groups) do
-    for _, unit in ipairs(group.units) do
-      managed[unit] = true
-    end
     for _, vip in ipairs(group.addresses) do
       managed[vip.ip] = true
     end
@@ -456,7 +459,7 @@ end
 --- groups.
 function rollout.listen(by_name)
   groups = by_name
-  mk.cluster.handle(VALIDATE_TOPIC, find_error)
+  mk.cluster.handle(VALIDATE_TOPIC, find_objection)
   mk.cluster.handle(VERDICT_TOPIC, are_all_valid)
   mk.health.on_trial_end(find_ineligible_service)
 end

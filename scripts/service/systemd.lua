@@ -20,7 +20,7 @@ local coprocess = require "service.coprocess"
 local run = require "service.command"
 
 local USER = "root"
-local SHOW_TIMEOUT_MS = 5000
+local QUICK_TIMEOUT_MS = 5000 -- time limit of a command that does not wait for the units of a group
 local NAME_BYTES_MAX = 255
 local PERMITS = "moonkeeper-permit/" -- relative to /run
 local NOTIFY_ENV = { NOTIFY_SOCKET = "/run/systemd/notify" }
@@ -77,6 +77,10 @@ local systemd = {
   CLEANUP_MS = 1000, -- time limit of the command of defer_stop()
 }
 
+local function run_quick(label, argv)
+  return run(label, argv, { user = USER, timeout_ms = QUICK_TIMEOUT_MS })
+end
+
 local function is_supported_name(unit)
   if #unit > NAME_BYTES_MAX then
     return false
@@ -95,11 +99,15 @@ function systemd.find_error(unit)
   end
 end
 
+local function is_mount(unit)
+  return unit:find "%.mount$" ~= nil
+end
+
 local function lease_unit(group)
   return ("moonkeeper-lease-%s.service"):format(group.name)
 end
 
-local function marker_path(group)
+local function unmanaged_marker_path(group)
   return "/run/moonkeeper-unmanaged-" .. group.name
 end
 
@@ -171,7 +179,7 @@ function systemd.observe(group)
   }
   append(argv, group.units)
   table.insert(argv, lease_unit(group))
-  local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  local output, err = run_quick("`systemctl show`", argv)
   if not output then
     return nil, err
   end
@@ -195,8 +203,7 @@ end
 --- costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
-  local output, _, has_timed_out =
-    run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  local output, _, has_timed_out = run_quick("`systemctl is-active`", argv)
   if has_timed_out then
     return nil
   end
@@ -236,7 +243,8 @@ end
 local function stop_command(group, opts)
   local conditions = ""
   if opts.is_cleanup then
-    conditions = skip_if_exists(marker_path(group)) .. skip_if_exists(kept_marker_path(group))
+    conditions = skip_if_exists(unmanaged_marker_path(group))
+      .. skip_if_exists(kept_marker_path(group))
   end
   local script = ("# Stop the units\n%srm -df %s\n%s"):format(
     conditions,
@@ -263,7 +271,7 @@ end
 --- lease unit remains, and makes a last attempt to stop the units when it expires.
 function systemd.skip_cleanup(group)
   local path = kept_marker_path(group)
-  return run("creating " .. path, { "touch", path }, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  return run_quick("creating " .. path, { "touch", path })
 end
 
 --- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is true.
@@ -298,13 +306,16 @@ function systemd.list_remaining_mounts(group)
   local mounts = {}
   for i, state in ipairs(systemd.observe(group) or {}) do
     if systemd.is_running(state) and state.Type ~= "oneshot" then
-      if not group.units[i]:find "%.mount$" then
+      if not is_mount(group.units[i]) then
         return nil
       end
       table.insert(mounts, group.units[i])
     end
   end
-  return mounts[1] and mounts
+  if #mounts == 0 then
+    return nil
+  end
+  return mounts
 end
 
 -- The pieces of the kill script, in which UNITS is a placeholder. The stop jobs are queued first, so that
@@ -330,21 +341,22 @@ timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS
 -- not undo, so they are stopped in order afterward.
 local function build_kill_script(group, states)
   local killed = {}
-  local lines = {}
+  local stop_lines = {}
   for i = #group.units, 1, -1 do
     local quoted = "'" .. group.units[i] .. "'"
-    if quoted:find "%.mount'$" then
-      table.insert(lines, (UNMOUNT_LINE:gsub("UNITS", quoted)))
+    if is_mount(group.units[i]) then
+      table.insert(stop_lines, (UNMOUNT_LINE:gsub("UNITS", quoted)))
     elseif states[i].Type == "oneshot" then
-      table.insert(lines, (ONESHOT_LINES:gsub("UNITS", quoted)))
+      table.insert(stop_lines, (ONESHOT_LINES:gsub("UNITS", quoted)))
     else
       table.insert(killed, quoted)
     end
   end
+  local script = ("rm -df %s\n"):format(join_units(group, systemd.permit_path))
   if #killed > 0 then
-    table.insert(lines, 1, (KILL_LINES:gsub("UNITS", table.concat(killed, " "))))
+    script = script .. KILL_LINES:gsub("UNITS", table.concat(killed, " "))
   end
-  return ("rm -df %s\n%s"):format(join_units(group, systemd.permit_path), table.concat(lines))
+  return script .. table.concat(stop_lines)
 end
 
 --- Kills the units, whether or not the lease unit is running. `states` is a result of observe().
@@ -360,11 +372,8 @@ end
 
 --- Verifies that systemd enforces watchdog timers.
 function systemd.check_watchdogs()
-  local value, err = run(
-    "`systemctl show`",
-    { "systemctl", "show", "-P", "ServiceWatchdogs" },
-    { user = USER, timeout_ms = SHOW_TIMEOUT_MS }
-  )
+  local value, err =
+    run_quick("`systemctl show`", { "systemctl", "show", "-P", "ServiceWatchdogs" })
   if not value then
     return nil, err
   end
@@ -403,7 +412,7 @@ local function list_lease_properties(group, lifetime_ms)
     "WatchdogSignal=SIGKILL",
     "TimeoutStopSec=10s",
     "RuntimeDirectory=" .. join_units(group, permit_name),
-    ("ExecStartPre=rm -f %s %s"):format(marker_path(group), kept_marker_path(group)),
+    ("ExecStartPre=rm -f %s %s"):format(unmanaged_marker_path(group), kept_marker_path(group)),
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
     "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
     -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
@@ -412,9 +421,10 @@ local function list_lease_properties(group, lifetime_ms)
     -- transient unit when it reloads its configuration.
     "ExecStopPost=-sh",
     "StandardInput=data",
-    "StandardInputData=" .. mk.base64.encode(
-      skip_if_exists(marker_path(group)) .. build_kill_script(group, group.states)
-    ),
+    "StandardInputData="
+      .. mk.base64.encode(
+        skip_if_exists(unmanaged_marker_path(group)) .. build_kill_script(group, group.states)
+      ),
   }
   for _, unit in ipairs(list_earlier_units(group)) do
     table.insert(properties, "After=" .. unit)
@@ -433,7 +443,7 @@ function systemd.start_lease(group, lifetime_ms)
   local started, err = run(
     "`systemd-run`",
     append(argv, { "sleep", "infinity" }),
-    { user = USER, timeout_ms = math.max(SHOW_TIMEOUT_MS, group.start_ms) }
+    { user = USER, timeout_ms = math.max(QUICK_TIMEOUT_MS, group.start_ms) }
   )
   if not started then
     return nil, err
@@ -450,18 +460,20 @@ end
 
 --- Ends the lease unit of an earlier tenure, if it remains, without stopping the units.
 function systemd.discard_lease(group)
-  local argv = { "sh", "-c", DISCARD_SCRIPT, lease_unit(group), marker_path(group) }
-  return run("ending " .. lease_unit(group), argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  local argv = { "sh", "-c", DISCARD_SCRIPT, lease_unit(group), unmanaged_marker_path(group) }
+  return run_quick("ending " .. lease_unit(group), argv)
 end
 
---- Creates or removes the marker. start_lease() also removes it.
-function systemd.set_marker(group, is_set)
-  local path = marker_path(group)
-  return run(
-    "updating " .. path,
-    is_set and { "touch", path } or { "rm", "-f", path },
-    { user = USER, timeout_ms = SHOW_TIMEOUT_MS }
-  )
+--- Creates the marker of an unmanaged group.
+function systemd.create_marker(group)
+  local path = unmanaged_marker_path(group)
+  return run_quick("updating " .. path, { "touch", path })
+end
+
+--- Removes the marker of an unmanaged group. start_lease() also does that.
+function systemd.remove_marker(group)
+  local path = unmanaged_marker_path(group)
+  return run_quick("updating " .. path, { "rm", "-f", path })
 end
 
 local function run_with_permits(label, script, group)
@@ -469,7 +481,7 @@ local function run_with_permits(label, script, group)
   for _, unit in ipairs(group.units) do
     table.insert(argv, systemd.permit_path(unit))
   end
-  return run(label, argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  return run_quick(label, argv)
 end
 
 --- Ends the lease unit and permits the start of the units, which the marker keeps running.
@@ -489,7 +501,7 @@ function systemd.extend_lease(pid, lifetime_ms)
   return run(
     "`systemd-notify`",
     argv,
-    { user = USER, env = NOTIFY_ENV, timeout_ms = math.max(SHOW_TIMEOUT_MS, lifetime_ms) }
+    { user = USER, env = NOTIFY_ENV, timeout_ms = math.max(QUICK_TIMEOUT_MS, lifetime_ms) }
   )
 end
 
