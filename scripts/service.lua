@@ -4,6 +4,9 @@
 --   service.schema      the settings that both scripts have
 --   service.group       the singleton of a group, and the inspection of its parts on every node
 --   service.holder      starting, keeping and stopping a group on the node that holds it
+--   service.lifetimes   extending the lifetimes of the addresses and units after each lease renewal
+--   service.inspection  monitoring the units on the holder
+--   service.tenure      giving up a group after a failed step
 --   service.phases      the phases of the holder, and their transitions
 --   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group

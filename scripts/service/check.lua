@@ -160,7 +160,7 @@ function check.node(group)
   if not is_up then
     return nil, reason
   end
-  -- Units run only on the holder, so service.holder runs their check. An unmanaged group is not checked.
+  -- Units run only on the holder, so service.inspection runs their check. An unmanaged group is not checked.
   if group.has_units or group.may_be_detached then
     return true
   end

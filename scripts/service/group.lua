@@ -47,7 +47,7 @@ local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during 
 local KEEP_MS = 3000 -- time to keep the singleton after a failed unmount
 local RETRY_MS = 1000
 local OBSERVE_MS = 10000
-local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
+local HOLDER_OBSERVE_MS = 60000 -- service.inspection monitors the units there.
 local RELEASE_POLL_MS = 100
 local NEEDS_GUARD <const> = true
 local KEEPS_GUARD <const> = false -- The unit keeps the guard that it may have, but does not get one.
@@ -89,7 +89,7 @@ local ANY_UNIT = "*"
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
---- Written by service.holder:
+--- Written by service.holder, together with its helpers service.lifetimes and service.inspection:
 ---@field phase string? See service.phases. It is meaningful only while the singleton is held.
 ---@field tenure mk.Holder? The latest tenure in which the group began to start.
 ---@field timer service.Timer? nil if the lease unit has ended.
