@@ -38,12 +38,11 @@ local function read_state(flags)
   )
 end
 
--- Prepares a task for printing, in place, and returns it.
-local function to_record(task)
+-- Removes the placeholder NO_KIND, which users must not see, from a task.
+local function hide_placeholder_kind(task)
   if task.kind == NO_KIND then
     task.kind = nil
   end
-  return task
 end
 
 -- Returns the task's error message, falling back to its exit status.
@@ -65,15 +64,17 @@ end
 -- Exits with an error about an unknown name, which suggests the nearest of `names` or else lists them.
 local function fail_unknown(message, name, names)
   local nearest = cli.nearest(name, names)
-  local hint = names[1] and "available: " .. table.concat(names, ", ") or "none are configured"
+  local hint = "none are configured"
   if nearest then
     hint = ('did you mean "%s"?'):format(nearest)
+  elseif names[1] then
+    hint = "available: " .. table.concat(names, ", ")
   end
   cli.fail("not_found", ('%s "%s"; %s'):format(message, name, hint))
 end
 
 -- Fails with a hint about the existing kinds. Returns only if they cannot be listed.
-local function suggest_kind(queue, name)
+local function fail_unknown_kind(queue, name)
   if not queue:request("query", "kinds", {}) then
     return
   end
@@ -167,7 +168,8 @@ end
 
 -- Waits for a task, and fails unless it succeeds. `changed` is added to the JSON output.
 local function wait_for(queue, id, changed)
-  local task = to_record(queue:wait(id))
+  local task = queue:wait(id)
+  hide_placeholder_kind(task)
   task.changed = changed
   if cli.output == "json" then
     cli.print(task)
@@ -197,7 +199,7 @@ local function submit(args, flags, is_command)
   local created, err = queue:request("propose", "submit", task)
   if not created then
     if task.kind and err.code == "not_found" then
-      suggest_kind(queue, task.kind)
+      fail_unknown_kind(queue, task.kind)
     end
     queue:check(nil, err) -- exits with the error
   end
@@ -270,7 +272,7 @@ local function list_tasks(_, flags)
     return a.sequence < b.sequence
   end)
   for _, task in ipairs(tasks) do
-    to_record(task)
+    hide_placeholder_kind(task)
   end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
   local hint = not tasks[1] and suggest_queues(queue, flags)
@@ -280,7 +282,9 @@ local function list_tasks(_, flags)
 end
 
 local function show(args, flags)
-  cli.print(to_record(fetch_task(open(flags), args[1], flags)))
+  local task = fetch_task(open(flags), args[1], flags)
+  hide_placeholder_kind(task)
+  cli.print(task)
 end
 
 local function show_logs(args, flags)
@@ -294,9 +298,9 @@ end
 
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 
--- Returns a subcommand that applies to one task or to a selection. `done` describes its effect, and the
--- optional `default_state` applies to a selection without --state.
-local function make_task_command(command, done, default_state)
+-- Returns a subcommand that applies spec.command to one task or to a selection. spec.done describes its
+-- effect, and the optional spec.default_state applies to a selection without --state.
+local function make_task_command(spec)
   return function(args, flags)
     local has_id = args[1] ~= nil
     local has_filter = flags.kind ~= nil or flags.state ~= nil
@@ -304,28 +308,29 @@ local function make_task_command(command, done, default_state)
       cli.usage_error "expected either a task ID, or --kind or --state"
     end
     local queue = open(flags)
-    local selection = { kind = flags.kind, state = read_state(flags) or default_state }
+    local selection = { kind = flags.kind, state = read_state(flags) or spec.default_state }
     if has_id then
       selection = { id = args[1] }
     end
-    local reply = queue:command(command, selection)
+    local reply = queue:command(spec.command, selection)
     -- A queued task is canceled at once, but a running one has to stop first.
-    if command == "cancel" and selection.state ~= "queued" then
+    if spec.command == "cancel" and selection.state ~= "queued" then
       queue:await_cancellation(selection)
     end
     -- The state machine returns the state before the command.
     if reply.state and reply.count > 0 then
-      reply.state = done
+      reply.state = spec.done
     end
-    cli.confirm_quietly(reply, "%s %s", done, cli.plural(reply.count, "task"))
+    cli.confirm_quietly(reply, "%s %s", spec.done, cli.plural(reply.count, "task"))
   end
 end
 
--- Returns a subcommand that applies to a kind. `done` and `unchanged` describe its two possible effects.
-local function make_kind_command(command, done, unchanged)
+-- Returns a subcommand that applies spec.command to a kind. spec.done and spec.unchanged describe its two
+-- possible effects.
+local function make_kind_command(spec)
   return function(args, flags)
-    local reply = open(flags):command(command, { kind = args[1] })
-    cli.confirm_quietly(reply, "%s is %s", args[1], reply.changed and done or unchanged)
+    local reply = open(flags):command(spec.command, { kind = args[1] })
+    cli.confirm_quietly(reply, "%s is %s", args[1], reply.changed and spec.done or spec.unchanged)
   end
 end
 
@@ -401,7 +406,7 @@ return {
     name = "cancel",
     arguments = "[ID]",
     max = 1,
-    run = make_task_command("cancel", "canceled"),
+    run = make_task_command { command = "cancel", done = "canceled" },
     summary = "cancel queued or running tasks",
     about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
       .. "the task ID has succeeded or failed.",
@@ -411,7 +416,7 @@ return {
     name = "retry",
     arguments = "[ID]",
     max = 1,
-    run = make_task_command("retry", "queued", "failed"),
+    run = make_task_command { command = "retry", done = "queued", default_state = "failed" },
     summary = "requeue finished tasks",
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
       .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
@@ -422,7 +427,7 @@ return {
     name = "purge",
     arguments = "[ID]",
     max = 1,
-    run = make_task_command("purge", "deleted", "failed"),
+    run = make_task_command { command = "purge", done = "deleted", default_state = "failed" },
     summary = "delete tasks that are not running",
     about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
     flags = { KIND, STATE, QUEUE, PREFIX },
@@ -431,7 +436,7 @@ return {
     name = "pause",
     arguments = "KIND",
     min = 1,
-    run = make_kind_command("pause", "paused", "already paused"),
+    run = make_kind_command { command = "pause", done = "paused", unchanged = "already paused" },
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
     flags = { QUEUE, PREFIX },
@@ -440,7 +445,7 @@ return {
     name = "resume",
     arguments = "KIND",
     min = 1,
-    run = make_kind_command("resume", "resumed", "not paused"),
+    run = make_kind_command { command = "resume", done = "resumed", unchanged = "not paused" },
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
     flags = { QUEUE, PREFIX },

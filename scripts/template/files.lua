@@ -219,6 +219,27 @@ end
 
 -- ---- sets of files -------------------------------------------------------------------------------
 
+--- Returns the files that have an undo file, because their update is unfinished.
+---@return template.File[]
+function files.list_unfinished(set)
+  local unfinished = {}
+  for _, file in ipairs(set) do
+    if file.hidden.undo then
+      table.insert(unfinished, file)
+    end
+  end
+  return unfinished
+end
+
+local function has_empty_undo_file(set)
+  for _, file in ipairs(set) do
+    if file.hidden.undo == "" then
+      return true
+    end
+  end
+  return false
+end
+
 function files.has_note(set, name)
   for _, file in ipairs(set) do
     if file.hidden[name] then
@@ -310,13 +331,7 @@ end
 
 --- Installs the last good contents.
 function files.restore(set)
-  local staged = {}
-  for _, file in ipairs(set) do
-    if file.hidden.undo then
-      table.insert(staged, file)
-    end
-  end
-  replace_all(staged, "good")
+  replace_all(files.list_unfinished(set), "good")
   mark_good(set)
 end
 
@@ -348,21 +363,14 @@ end
 ---@return template.File[]
 function files.read(specs)
   local set = {}
-  local unfinished = {}
-  local is_good = false
   for i, spec in ipairs(specs) do
     local file = { spec = spec, path = files.path(spec) }
     file.is_exposed = access(file, "is_exposed", file.path)
     load(file)
     set[i] = file
-    if file.hidden.undo then
-      table.insert(unfinished, file)
-    end
-    if file.hidden.undo == "" then
-      is_good = true
-    end
   end
-  if is_good then -- One empty undo file invalidates the others, which a crash may have left.
+  local unfinished = files.list_unfinished(set)
+  if has_empty_undo_file(set) then -- That invalidates the others, which a crash may have left.
     mark_good(unfinished)
   end
   for _, file in ipairs(set) do

@@ -159,10 +159,10 @@ end
 -- Repeats the earlier error if a pause forbids trying the wanted contents now.
 ---@param self template.Update
 local function raise_if_paused(self)
-  local rejection = self.progress.rejection
   if update.measure_pause_ms(self.progress) == 0 then
     return
   end
+  local rejection = self.progress.rejection
   if is_near_start_limit(self.progress) or rejection.digest == digest_wanted(self) then
     error(self.failure or rejection.reason, 0)
   end
@@ -242,7 +242,7 @@ end
 
 -- Reverts files that were neither accepted nor rejected, after a failed write or a cancellation.
 ---@param self template.Update
-local function abandon(self, set, needs_reload)
+local function revert_untried(self, set, needs_reload)
   files.refresh(set)
   files.restore(set)
   if needs_reload then
@@ -251,21 +251,12 @@ local function abandon(self, set, needs_reload)
   files.commit(set)
 end
 
-local function is_unfinished(set)
-  for _, file in ipairs(set) do
-    if file.hidden.undo then
-      return true
-    end
-  end
-  return false
-end
-
 -- Installs the new files and reloads the service, or tries to return to the old files and raises an error.
 -- Runs in a separate task. If a repair fails, the next update finds the undo files.
 ---@param self template.Update
 local function try_new_files(self, set)
-  -- Whether abandon() must reload the service, which may have read other files than the last good ones.
-  local needs_reload = is_unfinished(set)
+  -- Whether revert_untried() must reload the service, which may not be using the last good files.
+  local needs_reload = #files.list_unfinished(set) > 0
   local state = "undecided" ---@type "undecided"|"accepted"|"finished"
   -- If the task is canceled, this commits or reverts the files. The app may be about to be removed, in which
   -- case no later update would do so.
@@ -273,13 +264,13 @@ local function try_new_files(self, set)
     if state == "accepted" then
       pcall(mk.task.with_timeout, UNWIND_MS, files.commit, set)
     elseif state == "undecided" then
-      pcall(mk.task.with_timeout, UNWIND_MS, abandon, self, set, needs_reload)
+      pcall(mk.task.with_timeout, UNWIND_MS, revert_untried, self, set, needs_reload)
     end
   end)
 
   local is_staged, write_error = mk.task.try(files.stage, set)
   if not is_staged then
-    mk.task.try(abandon, self, set, needs_reload)
+    mk.task.try(revert_untried, self, set, needs_reload)
     state = "finished"
     if needs_reload then
       record_rejection(self, write_error, NO_OUTAGE)
@@ -290,7 +281,7 @@ local function try_new_files(self, set)
   needs_reload = true
   local is_reloaded, reason = try_reload(self, set)
   if not is_reloaded then
-    -- This marker on disk is written before the reload of a unit, and removed once the unit has survived it.
+    -- This note is written before the reload of a unit, and removed once the unit has survived it.
     local is_unit_down = files.has_note(set, "reload")
     local ok, has_recovered = mk.task.try(fall_back, self, set)
     state = "finished"
@@ -313,7 +304,7 @@ end
 -- old files are in place. A broken one may yet recover with them. As a compromise, the old files are tried
 -- only in the attempts 1, 2, 4, 8 and so on.
 ---@param self template.Update
-local function should_leave_files(self, set)
+local function should_retry_in_place(self, set)
   local attempt = count_rejections(self) + 1
   local is_power_of_two = attempt & (attempt - 1) == 0
   return not is_power_of_two and files.are_kept(set)
@@ -349,7 +340,7 @@ local function update_running(self, lock)
   if not wants_new_text(set) then -- All that remains is to complete an earlier update.
     files.restore(set)
     reload_present_files(self, set)
-  elseif should_leave_files(self, set) then
+  elseif should_retry_in_place(self, set) then
     reload_present_files(self, set)
     log_installed(set)
   else
@@ -372,7 +363,7 @@ local function update_stopped(self)
   self.progress.step = "writing"
   local is_staged, write_error = mk.task.try(files.stage, set)
   if not is_staged then
-    mk.task.try(abandon, self, set, NO_RELOAD)
+    mk.task.try(revert_untried, self, set, NO_RELOAD)
     error(write_error, 0)
   end
   if programs.is_stopped(self.definition, set) then
