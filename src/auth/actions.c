@@ -16,9 +16,9 @@ enum { RECORD_BYTES_MAX = 16 << 10 }; /* Scripts on every node keep control reco
 struct operation {
     struct bytes name, key, prefix, from, to; /* decoded strings */
     struct bytes value;                       /* encoded */
-    struct bytes branches[2];                 /* encoded lists `ops` and `otherwise` of a txn */
+    struct bytes ops, otherwise;              /* encoded branches of a transaction */
     bool is_conditional;                      /* requires an existing version */
-    bool is_indirect;                         /* keeps the old value, or can end with a lease */
+    bool has_lease_or_keep_value;             /* can end with a lease, or keeps the old value */
 };
 
 /* What the operations of one kv command have revealed so far. A record is a control record. */
@@ -27,9 +27,9 @@ struct inspection {
     int64_t wall_ms;
     struct admin_action *action;
     bool has_records;
-    bool has_invalid_record; /* A record is too large, or its operation is indirect. */
-    bool is_forced;          /* A record bypasses a host that may still run a service. */
-    bool has_hidden_record;  /* Earlier keys push a record's key out of the subject. */
+    bool has_invalid_record;   /* A record is too large, or has a lease or keep_value. */
+    bool is_forced;            /* A record bypasses a host that may still run a service. */
+    bool has_unaudited_record; /* Earlier keys push a record's key out of the subject. */
 };
 
 static struct bytes decode_string(struct bytes encoded)
@@ -49,9 +49,12 @@ static bool contains(struct bytes text, const char *part)
     return text.size > 0 && memmem(text.data, text.size, part, strlen(part)) != NULL;
 }
 
-/* Decodes the arguments of an operation. Within a transaction, name is empty and the field `op`
- * supplies it. For an operation without a single key, `key` becomes the prefix of the affected
- * keys. Malformed arguments are not reported, because the state machine rejects them. */
+/* Stands for the name of an operation within a transaction, which the argument `op` supplies. */
+static const struct bytes name_in_arguments = {0};
+
+/* Decodes the arguments of an operation. For an operation without a single key, `key` becomes the
+ * prefix of the affected keys. Malformed arguments are not reported, because the state machine
+ * rejects them. */
 static struct operation read_operation(struct bytes name, struct bytes args)
 {
     struct operation o = {.name = name};
@@ -71,13 +74,13 @@ static struct operation read_operation(struct bytes name, struct bytes args)
         } else if (bytes_is(field, "to")) {
             o.to = decode_string(value);
         } else if (bytes_is(field, "ops")) {
-            o.branches[0] = value;
+            o.ops = value;
         } else if (bytes_is(field, "otherwise")) {
-            o.branches[1] = value;
+            o.otherwise = value;
         } else if (bytes_is(field, "if_version")) {
             o.is_conditional = view_as_u64(value) != 0;
         } else if (bytes_is(field, "lease") || bytes_is(field, "keep_value")) {
-            o.is_indirect = true;
+            o.has_lease_or_keep_value = true;
         }
     }
     if (bytes_is(o.name, "create") || bytes_is(o.name, "delete_range")) {
@@ -116,7 +119,18 @@ static void add_administrative_key(struct inspection *in, struct bytes key)
     buffer_add_format(&a->subject, "%s", has_earlier_key ? " " : "");
     buffer_add_bytes(&a->subject, key);
     if (has_earlier_key && is_record_key(key) && a->subject.size > ADMIN_ACTION_SUBJECT_BYTES_MAX) {
-        in->has_hidden_record = true;
+        in->has_unaudited_record = true;
+    }
+}
+
+static void inspect_operation(struct inspection *in, const struct operation *o);
+
+static void inspect_branch(struct inspection *in, struct bytes branch)
+{
+    struct reader r = reader_of(branch);
+    for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
+        const struct operation nested = read_operation(name_in_arguments, read_raw(&r));
+        inspect_operation(in, &nested);
     }
 }
 
@@ -130,17 +144,11 @@ static void inspect_operation(struct inspection *in, const struct operation *o)
     if (writes_record(o)) {
         in->has_records = true;
         in->is_forced |= view_get(o->value, "is_forced").size > 0;
-        in->has_invalid_record |= o->is_indirect || o->value.size > RECORD_BYTES_MAX;
+        in->has_invalid_record |= o->has_lease_or_keep_value || o->value.size > RECORD_BYTES_MAX;
     }
-    if (!bytes_is(o->name, "txn")) {
-        return;
-    }
-    for (int i = 0; i < 2; i++) {
-        struct reader r = reader_of(o->branches[i]);
-        for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
-            const struct operation nested = read_operation((struct bytes){0}, read_raw(&r));
-            inspect_operation(in, &nested);
-        }
+    if (bytes_is(o->name, "txn")) {
+        inspect_branch(in, o->ops);
+        inspect_branch(in, o->otherwise);
     }
 }
 
@@ -197,14 +205,15 @@ static void stamp_operation(const struct inspection *in, struct bytes name, stru
     for (uint32_t i = 0; i < count; i++) {
         write_raw(out, read_raw(&r)); /* the name of the field */
         /* The fields of o point into args, so the address of a value identifies it. */
-        bool is_branch = r.at == o.branches[0].data || r.at == o.branches[1].data;
+        bool is_branch = r.at == o.ops.data || r.at == o.otherwise.data;
+        bool is_record = r.at == o.value.data && writes_record(&o);
         if (is_branch && reader_peek(&r) == WIRE_ARRAY) {
             uint32_t length = read_array(&r);
             write_array(out, length);
             for (uint32_t j = 0; j < length; j++) {
-                stamp_operation(in, (struct bytes){0}, read_raw(&r), out);
+                stamp_operation(in, name_in_arguments, read_raw(&r), out);
             }
-        } else if (r.at == o.value.data && writes_record(&o) && reader_peek(&r) == WIRE_MAP) {
+        } else if (is_record && reader_peek(&r) == WIRE_MAP) {
             stamp_record(in, read_raw(&r), out);
         } else {
             write_raw(out, read_raw(&r));
@@ -309,7 +318,7 @@ static enum err inspect_kv(const struct user *u, const struct machine_request *q
                           "more than %d bytes",
                           RECORD_BYTES_MAX);
     }
-    if (in.has_hidden_record) {
+    if (in.has_unaudited_record) {
         return err_format(errmsg, ERR_INVALID,
                           "cannot audit a transaction on control records whose keys exceed %d "
                           "bytes in total. Split it.",

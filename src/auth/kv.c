@@ -86,8 +86,10 @@ static size_t find_field(struct bytes name)
 /* Returns true if the result of find_field() is an argument at the user's cluster version. */
 static bool is_known(const struct check *c, size_t field)
 {
-    return field == IDS ? c->user->cluster_version >= AUTH_LEASE_IDS_CLUSTER_VERSION
-                        : field < FIELDS_KNOWN;
+    if (field == IDS) {
+        return c->user->cluster_version >= AUTH_LEASE_IDS_CLUSTER_VERSION;
+    }
+    return field < FIELDS_KNOWN;
 }
 
 /* Errors: DENIED (an unknown or duplicate argument), TOO_LARGE (WORK_MAX is exceeded). */
@@ -170,10 +172,10 @@ static enum err check_range(const struct check *c, const struct arguments *a,
     if (e != ERR_OK) {
         return e;
     }
-    struct bytes all = prefix.size > 0 ? prefix : kv_common_prefix(from, to);
+    struct bytes covering = prefix.size > 0 ? prefix : kv_common_prefix(from, to);
     bool has_protected =
-        strcmp(permission, "write") == 0 && prefix_has_protected_keys(c->user, all);
-    return user_require(c->user, has_protected ? "admin" : permission, all, c->errmsg);
+        strcmp(permission, "write") == 0 && prefix_has_protected_keys(c->user, covering);
+    return user_require(c->user, has_protected ? "admin" : permission, covering, c->errmsg);
 }
 
 /* Checks one key. field is KEY, or PREFIX for a key with a generated suffix. */
@@ -282,32 +284,42 @@ static enum err check_lease(const struct check *c)
     return writes ? ERR_OK : user_require(c->user, "write", (struct bytes){0}, c->errmsg);
 }
 
-/* The commands and queries that do not require "admin". The scope tells what the permission must
- * cover. */
+/* What the permission for an operation must cover. */
+enum scope {
+    SCOPE_KEY,
+    SCOPE_NEW_KEY, /* a key that the state machine generates from a prefix */
+    SCOPE_RANGE,
+    SCOPE_KEY_OR_RANGE,
+    SCOPE_ALL_KEYS,
+    SCOPE_NONE,
+    SCOPE_FENCE,
+    SCOPE_LEASE,
+    SCOPE_TRANSACTION
+};
+
+/* The commands and queries that do not require "admin". */
 static const struct {
     const char *name;
-    enum {
-        SCOPE_KEY,
-        SCOPE_NEW_KEY, /* a key that the state machine generates from a prefix */
-        SCOPE_RANGE,
-        SCOPE_KEY_OR_RANGE,
-        SCOPE_ALL_KEYS,
-        SCOPE_NONE,
-        SCOPE_FENCE,
-        SCOPE_LEASE,
-        SCOPE_TRANSACTION
-    } scope;
-    const char *permission;
+    enum scope scope;
+    const char *permission; /* NULL if the scope alone determines the check */
 } operations[] = {
-    {"set", SCOPE_KEY, "write"},          {"create", SCOPE_NEW_KEY, "write"},
-    {"delete", SCOPE_KEY, "write"},       {"delete_range", SCOPE_RANGE, "write"},
-    {"get", SCOPE_KEY, "read"},           {"list", SCOPE_RANGE, "read"},
-    {"fence", SCOPE_FENCE, "lock"},       {"lease_grant", SCOPE_LEASE, "write"},
-    {"lease_keep", SCOPE_LEASE, "write"}, {"lease_revoke", SCOPE_LEASE, "write"},
-    {"lease", SCOPE_LEASE, "write"},      {"leases", SCOPE_RANGE, "read"},
-    {"txn", SCOPE_TRANSACTION, NULL},     {"range", SCOPE_KEY_OR_RANGE, "read"},
-    {"compact", SCOPE_ALL_KEYS, "write"}, {"compacted", SCOPE_NONE, NULL},
-    {"abort", SCOPE_NONE, NULL},
+    {.name = "set", .scope = SCOPE_KEY, .permission = "write"},
+    {.name = "create", .scope = SCOPE_NEW_KEY, .permission = "write"},
+    {.name = "delete", .scope = SCOPE_KEY, .permission = "write"},
+    {.name = "delete_range", .scope = SCOPE_RANGE, .permission = "write"},
+    {.name = "get", .scope = SCOPE_KEY, .permission = "read"},
+    {.name = "list", .scope = SCOPE_RANGE, .permission = "read"},
+    {.name = "fence", .scope = SCOPE_FENCE},
+    {.name = "lease_grant", .scope = SCOPE_LEASE},
+    {.name = "lease_keep", .scope = SCOPE_LEASE},
+    {.name = "lease_revoke", .scope = SCOPE_LEASE},
+    {.name = "lease", .scope = SCOPE_LEASE},
+    {.name = "leases", .scope = SCOPE_RANGE, .permission = "read"},
+    {.name = "txn", .scope = SCOPE_TRANSACTION},
+    {.name = "range", .scope = SCOPE_KEY_OR_RANGE, .permission = "read"},
+    {.name = "compact", .scope = SCOPE_ALL_KEYS, .permission = "write"},
+    {.name = "compacted", .scope = SCOPE_NONE},
+    {.name = "abort", .scope = SCOPE_NONE},
 };
 enum { OPERATIONS = sizeof operations / sizeof *operations };
 
@@ -341,17 +353,18 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
     if (e != ERR_OK) {
         return e;
     }
+    const char *permission = operations[i].permission;
     switch (operations[i].scope) {
     case SCOPE_KEY:
-        return check_key(c, &a, KEY, operations[i].permission);
+        return check_key(c, &a, KEY, permission);
     case SCOPE_NEW_KEY:
-        return check_key(c, &a, PREFIX, operations[i].permission);
+        return check_key(c, &a, PREFIX, permission);
     case SCOPE_RANGE:
-        return check_range(c, &a, operations[i].permission);
+        return check_range(c, &a, permission);
     case SCOPE_KEY_OR_RANGE:
-        return check_key_or_range(c, &a, operations[i].permission);
+        return check_key_or_range(c, &a, permission);
     case SCOPE_ALL_KEYS:
-        return user_require(c->user, operations[i].permission, bytes_of("", 0), c->errmsg);
+        return user_require(c->user, permission, bytes_of("", 0), c->errmsg);
     case SCOPE_NONE:
         return ERR_OK;
     case SCOPE_FENCE:

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "auth/internal.h"
+#include "base/min.h"
 #include "base/nearest.h"
 #include "wire/reader.h"
 
@@ -182,14 +183,16 @@ static bool covers_key(const struct user *u, const struct permission *granted, b
     if (writes && (key_is_protected(u, key) || starts_with(key, LOCKS))) {
         return false;
     }
-    return (bytes_is(granted->word, "write") || (!writes && bytes_is(granted->word, "read"))) &&
-           has_prefix(key, granted->argument);
+    if (bytes_is(granted->word, "read")) {
+        return !writes && has_prefix(key, granted->argument);
+    }
+    return bytes_is(granted->word, "write") && has_prefix(key, granted->argument);
 }
 
 bool prefix_has_protected_keys(const struct user *u, struct bytes prefix)
 {
-    return match_protected(u, prefix, is_proper_prefix) ||
-           has_prefix(bytes_of_string(LOCKS), prefix);
+    const bool includes_locks = has_prefix(bytes_of_string(LOCKS), prefix);
+    return match_protected(u, prefix, is_proper_prefix) || includes_locks;
 }
 
 bool prefix_overlaps_reserved_keys(struct bytes prefix)
@@ -252,8 +255,11 @@ static bool covers(const struct user *u, const struct permission *granted, const
     if (strcmp(word, "submit") == 0) {
         return bytes_is(granted->word, "programs") || covers_kind(granted, argument);
     }
+    if (strcmp(word, "observe") == 0 && bytes_is(granted->word, "operate")) {
+        return true;
+    }
     if (!bytes_is(granted->word, word)) {
-        return bytes_is(granted->word, "operate") && strcmp(word, "observe") == 0;
+        return false;
     }
     if (strcmp(word, "lock") == 0) {
         return bytes_equal(argument, granted->argument) ||
@@ -261,6 +267,8 @@ static bool covers(const struct user *u, const struct permission *granted, const
     }
     return has_prefix(argument, granted->argument);
 }
+
+/* ---- Users ----------------------------------------------------------------------------------- */
 
 bool user_of_account(struct bytes name, struct user *out)
 {
@@ -346,14 +354,21 @@ enum err user_require(const struct user *u, const char *word, struct bytes argum
             errmsg, ERR_DENIED,
             "authentication required; create a token with moonkeeper users add on the node's host");
     }
-    struct permission missing = required_permission(u, word, argument);
-    size_t size = missing.argument.size < SHOWN_MAX ? missing.argument.size : SHOWN_MAX;
-    return err_format(errmsg, ERR_DENIED, "%s%.*s%s needs the permission \"%.*s%s%.*s\"",
-                      u->name.size > 0 ? "user \"" : "this request", (int)u->name.size,
-                      (const char *)u->name.data, u->name.size > 0 ? "\"" : "",
-                      (int)missing.word.size, (const char *)missing.word.data, size > 0 ? " " : "",
-                      (int)size, (const char *)missing.argument.data);
+    const struct permission missing = required_permission(u, word, argument);
+    const int shown = (int)min_u64(missing.argument.size, SHOWN_MAX);
+    const char *separator = shown > 0 ? " " : "";
+    if (u->name.size == 0) {
+        return err_format(errmsg, ERR_DENIED, "this request needs the permission \"%.*s%s%.*s\"",
+                          (int)missing.word.size, (const char *)missing.word.data, separator, shown,
+                          (const char *)missing.argument.data);
+    }
+    return err_format(errmsg, ERR_DENIED, "user \"%.*s\" needs the permission \"%.*s%s%.*s\"",
+                      (int)u->name.size, (const char *)u->name.data, (int)missing.word.size,
+                      (const char *)missing.word.data, separator, shown,
+                      (const char *)missing.argument.data);
 }
+
+/* ---- Requests -------------------------------------------------------------------------------- */
 
 enum err user_require_permission(const struct user *u, const char *permission,
                                  struct errmsg *errmsg)
