@@ -1,6 +1,5 @@
 #include "backup/restore.h"
 
-#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -156,7 +155,7 @@ static uint64_t new_start_index(const struct restore_env *env, uint64_t last, in
 
 /* The contents of the new cluster's first snapshot and identity. */
 struct restore_plan {
-    const struct store_identity *before; /* The identity that step 3 replaces. */
+    const struct store_identity *old_identity; /* The identity that step 3 replaces. */
     const struct restore_member *self;
     struct snapshot_meta meta; /* create_cluster() replaces the members. */
     struct store_pos last;     /* Position of the snapshot in the new log. */
@@ -197,8 +196,7 @@ static enum err write_snapshot(const struct restore_env *env, const struct resto
 static void keep_invitations(const struct restore_plan *plan, struct membership *members)
 {
     struct membership first;
-    if (!plan->keeps_invitations ||
-        membership_decode(buffer_bytes(&plan->before->bootstrap), &first) != ERR_OK) {
+    if (membership_decode(buffer_bytes(&plan->old_identity->bootstrap), &first) != ERR_OK) {
         return;
     }
     members->invited_count = first.invited_count;
@@ -210,27 +208,30 @@ static void keep_invitations(const struct restore_plan *plan, struct membership 
     }
 }
 
-/* Writes the snapshot and the identity. The caller must hold the directory lock. */
+/* Makes this node the only member in plan->meta, and writes the snapshot and the identity. The
+ * caller must hold the directory lock. */
 static enum err create_cluster(const struct restore_env *env, struct restore_plan *plan,
                                struct errmsg *errmsg)
 {
-    struct store_identity now = {.node_id = make_id(env)};
-    now.cluster_id = make_id(env);
+    struct store_identity identity = {.node_id = make_id(env)};
+    identity.cluster_id = make_id(env);
     struct membership *members = &plan->meta.members;
-    memcpy(now.uuid, plan->before->uuid, sizeof now.uuid);
-    snprintf(now.cluster_name, sizeof now.cluster_name, "%s", plan->self->cluster);
-    snprintf(now.node_name, sizeof now.node_name, "%s", plan->self->name);
-    *members = (struct membership){.count = 1, .at = {{.id = now.node_id, .voter = true}}};
+    memcpy(identity.uuid, plan->old_identity->uuid, sizeof identity.uuid);
+    snprintf(identity.cluster_name, sizeof identity.cluster_name, "%s", plan->self->cluster);
+    snprintf(identity.node_name, sizeof identity.node_name, "%s", plan->self->name);
+    *members = (struct membership){.count = 1, .at = {{.id = identity.node_id, .voter = true}}};
     snprintf(members->at[0].name, sizeof members->at[0].name, "%s", plan->self->name);
     snprintf(members->at[0].address, sizeof members->at[0].address, "%s", plan->self->address);
     membership_set_key(&members->at[0], plan->self->key);
-    keep_invitations(plan, members);
-    membership_encode(members, &now.bootstrap);
-    enum err err = write_snapshot(env, plan, now.cluster_id, errmsg);
-    if (err == ERR_OK) {
-        err = identity_write(env->fs, &now, errmsg);
+    if (plan->keeps_invitations) {
+        keep_invitations(plan, members);
     }
-    identity_close(&now);
+    membership_encode(members, &identity.bootstrap);
+    enum err err = write_snapshot(env, plan, identity.cluster_id, errmsg);
+    if (err == ERR_OK) {
+        err = identity_write(env->fs, &identity, errmsg);
+    }
+    identity_close(&identity);
     return err;
 }
 
@@ -287,7 +288,7 @@ struct snapshot_scan {
     const struct snapshot_header *backup;
     uint64_t log_index; /* Last index in the directory's log. */
     bool has_snapshot;  /* The directory has a snapshot. */
-    bool is_done;       /* It has the snapshot that restoring the backup creates. */
+    bool was_restored;  /* It has the snapshot that restoring the backup creates. */
 };
 
 static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
@@ -300,7 +301,7 @@ static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
     }
     if (s->info.last.index >= scan->backup->last.index + RESTORE_INDEX_GAP &&
         state_hash_equal(s->info.hash, scan->backup->hash)) {
-        scan->is_done = true;
+        scan->was_restored = true;
     }
 }
 
@@ -319,9 +320,9 @@ static bool is_unused(const struct inspected *found)
            first.at[0].id == id->node_id;
 }
 
-/* Checks that the directory is unused. Sets *is_done if it already contains this backup. */
-static enum err check_new(const struct restore_env *env, const struct snapshot_header *backup,
-                          bool *is_done, struct errmsg *errmsg)
+/* Checks that the directory is unused. Sets *was_restored if it already contains this backup. */
+static enum err check_unused(const struct restore_env *env, const struct snapshot_header *backup,
+                             bool *was_restored, struct errmsg *errmsg)
 {
     struct inspection *inspection;
     struct snapshot_scan snapshot_scan = {.backup = backup};
@@ -331,10 +332,10 @@ static enum err check_new(const struct restore_env *env, const struct snapshot_h
     }
     snapshot_scan.log_index = inspect_summary(inspection)->last.index;
     err = inspect_snapshots(inspection, false, match_snapshot, &snapshot_scan, errmsg);
-    bool is_new = !snapshot_scan.has_snapshot && is_unused(inspect_summary(inspection));
+    bool is_available = !snapshot_scan.has_snapshot && is_unused(inspect_summary(inspection));
     inspect_close(inspection);
-    *is_done = snapshot_scan.is_done;
-    if (err == ERR_OK && !is_new && !snapshot_scan.is_done) {
+    *was_restored = snapshot_scan.was_restored;
+    if (err == ERR_OK && !is_available && !snapshot_scan.was_restored) {
         err = err_format(errmsg, ERR_EXISTS,
                          "%s already contains cluster data; restore requires a new directory: move "
                          "it away or pass a different --data-dir",
@@ -361,7 +362,7 @@ static enum err install_state(const struct restore_env *env, const struct restor
     err = raise_term(env, self, plan.last.term, &term_update, errmsg);
     if (err == ERR_OK) {
         struct state_snapshot *root = state_snapshot_take(state);
-        plan.before = store_identity(term_update.store);
+        plan.old_identity = store_identity(term_update.store);
         plan.last.index = new_start_index(env, plan.last.index, plan.meta.wall_ms);
         plan.last.term = term_update.term;
         plan.root = root;
@@ -373,10 +374,10 @@ static enum err install_state(const struct restore_env *env, const struct restor
 }
 
 /* Checks that the backup may be restored here, and creates the marker unless an earlier call has
- * already restored it, which *is_done reports. The marker precedes the loading of the backup, so
- * that a failure there cannot leave a directory that starts as an empty cluster. */
+ * already restored it, which *was_restored reports. The marker precedes the loading of the backup,
+ * so that a failure there cannot leave a directory that starts as an empty cluster. */
 static enum err begin_restore(const struct restore_env *env, const struct snapshot_header *backup,
-                              bool *is_done, struct errmsg *errmsg)
+                              bool *was_restored, struct errmsg *errmsg)
 {
     enum err err = machines_self_test(errmsg);
     if (err != ERR_OK) {
@@ -386,8 +387,8 @@ static enum err begin_restore(const struct restore_env *env, const struct snapsh
     if (err != ERR_OK) {
         return err;
     }
-    err = check_new(env, backup, is_done, errmsg);
-    if (err != ERR_OK || *is_done) {
+    err = check_unused(env, backup, was_restored, errmsg);
+    if (err != ERR_OK || *was_restored) {
         return err;
     }
     return create_marker(env, RESTORE_MARKER_FILE, errmsg);
@@ -397,9 +398,9 @@ enum err restore_from_backup(const struct restore_env *env, const struct restore
                              struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg)
 {
-    bool is_done = false;
+    bool was_restored = false;
     struct state *state = state_new();
-    enum err err = begin_restore(env, &backup->header, &is_done, errmsg);
+    enum err err = begin_restore(env, &backup->header, &was_restored, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
@@ -412,7 +413,7 @@ enum err restore_from_backup(const struct restore_env *env, const struct restore
     if (err != ERR_OK) {
         goto done;
     }
-    if (!is_done) {
+    if (!was_restored) {
         err = install_state(env, self, backup, state, errmsg);
         if (err != ERR_OK) {
             goto done;
@@ -422,138 +423,13 @@ enum err restore_from_backup(const struct restore_env *env, const struct restore
     if (err != ERR_OK) {
         goto done;
     }
-    review->was_restored = is_done;
+    review->was_restored = was_restored;
 done:
     state_free(state);
     return err;
 }
 
 /* ---- From a survivor ------------------------------------------------------------------------- */
-
-static bool is_damage(enum err err)
-{
-    return err == ERR_CORRUPT || err == ERR_IO;
-}
-
-/* Snapshots and then entries are visited in ascending order, so that the newest values remain in
- * the struct survivor. */
-static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
-{
-    struct survivor *out = ctx;
-    struct snapshot_meta meta;
-    if (s->corruption == ERR_OK && snapshot_meta_decode(s->info.meta, &meta) == ERR_OK) {
-        out->members = meta.members;
-        out->wall_ms = meta.wall_ms;
-        out->snapshot = s->info.last;
-        if (s->info.last.index > out->last.index) {
-            out->last = s->info.last;
-        }
-    } else if (is_damage(s->corruption)) {
-        out->damage = s->errmsg;
-        out->reached_index = s->info.last.index;
-    }
-}
-
-static void on_inspected_entry(void *ctx, const struct inspected_entry *given)
-{
-    struct survivor *out = ctx;
-    struct entry e;
-    if (entry_decode(given->body, &e) != ERR_OK) {
-        return;
-    }
-    out->wall_ms = e.wall_ms;
-    if (e.kind == ENTRY_CONFIG) {
-        membership_decode(e.payload, &out->members);
-    }
-}
-
-/* Describes what salvage_log() would keep. */
-static enum err inspect_salvage(const struct restore_env *env, struct survivor *out,
-                                struct errmsg *errmsg)
-{
-    struct salvage s;
-    enum err err = salvage_read(env->fs, out->uuid, out->snapshot, &s, errmsg);
-    for (size_t i = 0; i < s.count; i++) {
-        on_inspected_entry(out, &(struct inspected_entry){.body = slice_bytes(s.entries[i].body)});
-    }
-    out->last = salvage_last(&s);
-    out->reached_index = max_u64(out->reached_index, s.reached_index);
-    out->reached_term = s.term;
-    salvage_close(&s);
-    if (err == ERR_OK && out->last.index == 0) {
-        err = err_format(
-            errmsg, ERR_CORRUPT,
-            "%s. Nothing can be salvaged without an intact snapshot or the beginning of the log. "
-            "Keep this directory, and run moonkeeper recover on another member, or "
-            "moonkeeper restore with a backup",
-            out->damage.text);
-    }
-    return err;
-}
-
-/* Adds the snapshots and the log to out. Damage is recorded there, and is an error only if nothing
- * can be salvaged. */
-static enum err inspect_data(const struct restore_env *env, const struct inspection *inspection,
-                             struct survivor *out, struct errmsg *errmsg)
-{
-    const struct inspected *found = inspect_summary(inspection);
-    if (found->corruption != ERR_OK && !is_damage(found->corruption)) {
-        return err_format(errmsg, found->corruption, "%s", found->errmsg.text);
-    }
-    enum err err = inspect_snapshots(inspection, true, on_inspected_snapshot, out, errmsg);
-    if (err != ERR_OK) {
-        return err;
-    }
-    if (found->corruption != ERR_OK) {
-        out->damage = found->errmsg;
-    } else if (!survivor_is_damaged(out) && out->snapshot.index < found->base.index) {
-        err_format(&out->damage, ERR_CORRUPT, "no snapshot in %s/snapshot covers entry %" PRIu64,
-                   env->fs->v->path(env->fs->ctx), found->base.index);
-    }
-    if (survivor_is_damaged(out)) {
-        return inspect_salvage(env, out, errmsg);
-    }
-    /* A restored directory keeps the old log until its first start. Its entries precede the
-     * snapshot, and must not replace the members found there. */
-    return inspect_entries(inspection, out->snapshot.index + 1, UINT64_MAX, on_inspected_entry, out,
-                           errmsg);
-}
-
-enum err restore_inspect(const struct restore_env *env, struct survivor *out, struct errmsg *errmsg)
-{
-    struct inspection *inspection;
-    *out = (struct survivor){0};
-    enum err err = inspect_open(env->fs, false, &inspection, errmsg);
-    if (err != ERR_OK) {
-        return err;
-    }
-    const struct inspected *found = inspect_summary(inspection);
-    const struct store_identity *id = &found->identity;
-    out->last = found->last;
-    out->cluster_id = id->cluster_id;
-    out->node_id = id->node_id;
-    snprintf(out->cluster, sizeof out->cluster, "%s", id->cluster_name);
-    snprintf(out->name, sizeof out->name, "%s", id->node_name);
-    memcpy(out->uuid, id->uuid, sizeof out->uuid);
-    if (id->cluster_id != 0) {
-        err = membership_decode(buffer_bytes(&id->bootstrap), &out->members);
-    }
-    if (err != ERR_OK) {
-        goto done;
-    }
-    err = inspect_data(env, inspection, out, errmsg);
-    if (err != ERR_OK) {
-        goto done;
-    }
-    struct address_book book;
-    err = address_book_load(env->fs, NULL, &book, errmsg);
-    if (err == ERR_OK) {
-        address_book_apply(&book, &out->members);
-    }
-done:
-    inspect_close(inspection);
-    return err;
-}
 
 /* Replaces a damaged log with its intact part. */
 static enum err salvage_log(const struct restore_env *env, const struct survivor *source,
@@ -632,7 +508,7 @@ static enum err restore_node(const struct restore_env *env, const struct restore
     }
     struct state_snapshot *root = state_snapshot_take(n->state);
     struct restore_plan plan = {
-        .before = store_identity(n->store),
+        .old_identity = store_identity(n->store),
         .self = self,
         .meta = {.cluster_time_ms = n->apply.cluster_time_ms, .wall_ms = n->apply.wall_ms},
         .last = {.index = new_start_index(env, n->apply.last_applied, n->apply.wall_ms),
