@@ -25,13 +25,16 @@ static const char *const month_names[] = {"jan", "feb", "mar", "apr", "may", "ju
                                           "aug", "sep", "oct", "nov", "dec", NULL};
 static const char *const weekday_names[] = {"sun", "mon", "tue", "wed", "thu", "fri", "sat", NULL};
 
+/* Sunday has two numbers, so that a range can begin or end with it. */
+enum { SUNDAY = 0, LATE_SUNDAY = 7 };
+
 enum { MINUTE, HOUR, DAY, MONTH, WEEKDAY };
 static const struct field fields[FIELDS] = {
-    [MINUTE] = {"minute", 0, 59, NULL, 'm'},
-    [HOUR] = {"hour", 0, 23, NULL, 'h'},
-    [DAY] = {"day of month", 1, 31, NULL, 'd'},
-    [MONTH] = {"month", 1, 12, month_names, 0},
-    [WEEKDAY] = {"day of week", 0, 7, weekday_names, 0},
+    [MINUTE] = {.name = "minute", .min = 0, .max = 59, .unit = 'm'},
+    [HOUR] = {.name = "hour", .min = 0, .max = 23, .unit = 'h'},
+    [DAY] = {.name = "day of month", .min = 1, .max = 31, .unit = 'd'},
+    [MONTH] = {.name = "month", .min = 1, .max = 12, .names = month_names},
+    [WEEKDAY] = {.name = "day of week", .min = SUNDAY, .max = LATE_SUNDAY, .names = weekday_names},
 };
 
 static const struct {
@@ -65,6 +68,11 @@ static enum err fail(const struct parse *p, const char *format, ...)
 }
 
 /* ---- one field ------------------------------------------------------------------------------- */
+
+static void add_value(uint64_t *set, unsigned value)
+{
+    *set |= UINT64_C(1) << value;
+}
 
 /* Parses digits, saturating above any valid value. Returns 0 if there are none. */
 static unsigned parse_digits(struct parse *p)
@@ -176,7 +184,8 @@ static enum err parse_week(struct parse *p, unsigned weekday, uint64_t *set)
             return fail(p, "# must be followed by a number from 1 to %d", WEEKS_MAX);
         }
     }
-    *set |= UINT64_C(1) << (week * CRON_WEEK_BITS + weekday % 7);
+    const unsigned day = weekday == LATE_SUNDAY ? SUNDAY : weekday;
+    add_value(set, week * CRON_WEEK_BITS + day);
     return ERR_OK;
 }
 
@@ -192,7 +201,7 @@ static enum err add_range(struct parse *p, unsigned first, unsigned last, uint64
         return fail(p, "the range %u-%u goes backwards", first, last);
     }
     for (unsigned i = first; i <= last; i += step) {
-        *set |= UINT64_C(1) << i;
+        add_value(set, i);
     }
     return ERR_OK;
 }
@@ -202,7 +211,7 @@ static enum err parse_item(struct parse *p, uint64_t *set)
 {
     if (p->field == &fields[DAY] && is_last_mark(p->at)) {
         p->at++;
-        *set |= UINT64_C(1) << CRON_LAST_DAY;
+        add_value(set, CRON_LAST_DAY);
         return ERR_OK;
     }
     if (*p->at == '*') {
@@ -223,7 +232,7 @@ static enum err parse_item(struct parse *p, uint64_t *set)
                     p->at, p->at);
     }
     if (*p->at != '-') {
-        *set |= UINT64_C(1) << first;
+        add_value(set, first);
         return ERR_OK;
     }
     p->at++;
@@ -231,8 +240,8 @@ static enum err parse_item(struct parse *p, uint64_t *set)
     if (e != ERR_OK) {
         return e;
     }
-    if (is_weekday && last == 0 && first > 0) {
-        last = 7; /* In "fri-sun", Sunday ends the week. */
+    if (is_weekday && last == SUNDAY && first != SUNDAY) {
+        last = LATE_SUNDAY; /* In "fri-sun", Sunday ends the week. */
     }
     return add_range(p, first, last, set);
 }
@@ -371,12 +380,15 @@ static enum err parse_fields(struct parse *p, char *words[FIELDS], struct cron *
             return e;
         }
     }
+    if ((sets[WEEKDAY] & UINT64_C(1) << LATE_SUNDAY) != 0) {
+        add_value(&sets[WEEKDAY], SUNDAY);
+    }
     *out = (struct cron){
         .minutes = sets[MINUTE],
         .hours = (uint32_t)sets[HOUR],
         .days = (uint32_t)sets[DAY],
         .months = (uint32_t)sets[MONTH],
-        .weekdays = sets[WEEKDAY] | (sets[WEEKDAY] >> 7 & 1), /* 7 is also Sunday. */
+        .weekdays = sets[WEEKDAY],
         .either_day = words[DAY][0] != '*' && words[WEEKDAY][0] != '*',
     };
     if (has_valid_date(out)) {
