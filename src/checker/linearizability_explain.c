@@ -57,12 +57,18 @@ static unsigned long long event_position(const struct explanation *e, uint32_t e
     return history_events(e->part->history, &count)[event].position;
 }
 
+/* Returns true if the operation has not returned by the end of the prefix. */
+static bool is_pending(const struct explanation *e, const struct history_operation *o)
+{
+    return o->returned >= e->part->events;
+}
+
 /* An operation's outcome as known at the end of the prefix. */
-enum tense { DID, MAY_HAVE, DID_NOT };
+enum tense { DID, MAY_HAVE, DID_NOT, TENSES };
 
 static enum tense operation_tense(const struct explanation *e, const struct history_operation *o)
 {
-    if (o->returned >= e->part->events) {
+    if (is_pending(e, o)) {
         return MAY_HAVE;
     }
     return o->outcome == HISTORY_FAILED ? DID_NOT : DID;
@@ -71,11 +77,14 @@ static enum tense operation_tense(const struct explanation *e, const struct hist
 /* "client 3 wrote "4" (line 10 to 12)" */
 static void format_operation(const struct explanation *e, const struct history_operation *o)
 {
-    static const char *const verbs[][3] = {
-        [HISTORY_READ] = {"read", "may have read", "did not read"},
-        [HISTORY_WRITE] = {"wrote", "may have written", "did not write"},
-        [HISTORY_APPEND] = {"appended", "may have appended", "did not append"},
-        [HISTORY_CAS] = {"replaced", "may have replaced", "did not replace"},
+    static const char *const verbs[][TENSES] = {
+        [HISTORY_READ] = {[DID] = "read", [MAY_HAVE] = "may have read", [DID_NOT] = "did not read"},
+        [HISTORY_WRITE] =
+            {[DID] = "wrote", [MAY_HAVE] = "may have written", [DID_NOT] = "did not write"},
+        [HISTORY_APPEND] =
+            {[DID] = "appended", [MAY_HAVE] = "may have appended", [DID_NOT] = "did not append"},
+        [HISTORY_CAS] =
+            {[DID] = "replaced", [MAY_HAVE] = "may have replaced", [DID_NOT] = "did not replace"},
     };
     enum tense tense = operation_tense(e, o);
     buffer_add_format(e->text, "client %llu %s ", (unsigned long long)o->client,
@@ -132,7 +141,7 @@ static const struct history_operation *find_overwriter(const struct explanation 
 /* Returns true unless o was definitely overwritten before the suspect operation. */
 static bool may_be_visible(const struct explanation *e, const struct history_operation *o)
 {
-    return o->returned >= e->part->events || find_overwriter(e, o) == NULL;
+    return is_pending(e, o) || find_overwriter(e, o) == NULL;
 }
 
 /* In the kv model, which is the one with keys, the empty string equals nil. */
@@ -148,7 +157,7 @@ static bool values_equal(const struct explanation *e, uint32_t a, uint32_t b)
 }
 
 /* Reports a required value that was never written or was always overwritten. */
-static void explain_needed_value(const struct explanation *e)
+static void explain_required_value(const struct explanation *e)
 {
     const struct history_operation *last = NULL;
     for (uint32_t i = 0; i < e->part->operations_count; i++) {
@@ -208,9 +217,9 @@ static void add_candidate(const struct explanation *e, struct candidates *c, uin
     }
 }
 
-/* Lists the values that the suspect operation could have read. Each needs a search, so only the
- * latest writes that may be visible, and the initial value, are tried. */
-static void explain_possible_values(const struct explanation *e)
+/* Returns the values other than the required one that the suspect operation could have read. Each
+ * needs a search, so only the latest writes that may be visible, and the initial value, are tried. */
+static struct candidates find_possible_values(const struct explanation *e)
 {
     struct candidates c = {.is_complete = true};
     for (uint32_t i = e->part->operations_count; i-- > 0;) {
@@ -226,13 +235,20 @@ static void explain_possible_values(const struct explanation *e)
             c.values[possible++] = c.values[i];
         }
     }
-    if (possible == 0) {
+    c.count = possible;
+    return c;
+}
+
+static void explain_possible_values(const struct explanation *e)
+{
+    const struct candidates c = find_possible_values(e);
+    if (c.count == 0) {
         return;
     }
     buffer_add_format(e->text, "  possible values: ");
-    for (uint32_t i = 0; i < possible; i++) {
+    for (uint32_t i = 0; i < c.count; i++) {
         if (i > 0) {
-            buffer_add_format(e->text, i + 1 < possible ? ", " : " or ");
+            buffer_add_format(e->text, i + 1 < c.count ? ", " : " or ");
         }
         format_value(e, c.values[i]);
     }
@@ -288,8 +304,27 @@ static void explain_lost_append(const struct explanation *e)
     }
 }
 
-/* Compares the value read with the result of one legal order of the other operations. The excerpts
- * are centered on the first difference. */
+/* Shows a value above the one that was read, in excerpts centered on their first difference. */
+static void format_difference(const struct explanation *e, struct bytes value)
+{
+    struct bytes read = history_value(e->part->history, required_value(e));
+    size_t same = 0;
+    while (same < read.size && same < value.size && read.data[same] == value.data[same]) {
+        same++;
+    }
+    size_t from = same > SHOWN_MAX_BYTES / 2 ? same - SHOWN_MAX_BYTES / 2 : 0;
+    buffer_add_format(e->text, "  value in one legal order: ");
+    format_excerpt(e->text, value, from);
+    buffer_add_format(e->text, "\n"
+                               "  value read:               ");
+    format_excerpt(e->text, read.data == NULL ? bytes_of("", 0) : read, from);
+    buffer_add_format(e->text,
+                      "\n"
+                      "  (the first %zu bytes match; the lengths are %zu and %zu)\n",
+                      same, value.size, read.size);
+}
+
+/* Compares the value read with the result of one legal order of the other operations. */
 static void explain_by_example(const struct explanation *e)
 {
     uint32_t *others = alloc_zeroed(e->part->operations_count, sizeof *others);
@@ -306,21 +341,7 @@ static void explain_by_example(const struct explanation *e)
     lin_search(&part, e->budget, &outcome);
     if (outcome.result == LIN_LEGAL) {
         replay(e, &outcome, &value);
-        struct bytes read = history_value(part.history, required_value(e));
-        size_t same = 0;
-        while (same < read.size && same < value.size && read.data[same] == value.data[same]) {
-            same++;
-        }
-        size_t from = same > SHOWN_MAX_BYTES / 2 ? same - SHOWN_MAX_BYTES / 2 : 0;
-        buffer_add_format(e->text, "  value in one legal order: ");
-        format_excerpt(e->text, bytes_of(buffer_text(&value), value.size), from);
-        buffer_add_format(e->text, "\n"
-                                   "  value read:               ");
-        format_excerpt(e->text, read.data == NULL ? bytes_of("", 0) : read, from);
-        buffer_add_format(e->text,
-                          "\n"
-                          "  (the first %zu bytes match; the lengths are %zu and %zu)\n",
-                          same, value.size, read.size);
+        format_difference(e, bytes_of(buffer_text(&value), value.size));
     }
     buffer_close(&value);
     free(outcome.order);
@@ -363,7 +384,7 @@ void lin_explain(const struct lin_partition *part, uint32_t operation, struct li
         explain_lost_append(&e);
         explain_by_example(&e);
     } else {
-        explain_needed_value(&e);
+        explain_required_value(&e);
         explain_possible_values(&e);
     }
 }

@@ -13,7 +13,8 @@
 #include "checker/linearizability_internal.h"
 #include "checker/linearizability_list.h"
 
-#define NOTHING UINT32_MAX
+#define NOTHING UINT32_MAX /* in place of the index of an observed value */
+#define NEVER   UINT32_MAX /* in place of an event; later than all of them */
 
 struct register_part {
     const struct history *history;
@@ -27,9 +28,8 @@ struct register_part {
 
     /* The remaining fields track unplaced operations. */
     uint32_t *reader_counts; /* number of known readers per observed value */
-    /* known_readers, writers and readers have one list per observed value, whose head is count plus
-     * the index of the value. With appends, known_readers and writers are single lists, as
-     * overwriters always is. The head of a single list is count. */
+    /* known_readers, writers and readers have one list per observed value; see value_head(). With
+     * appends, known_readers and writers are single lists, as overwriters always is. */
     struct lin_list known_readers; /* known readers, by return */
     /* Operations that write observable values, sorted by invocation time. */
     struct lin_list writers;
@@ -255,15 +255,27 @@ static bool is_overwriter(const struct lin_operation *o)
     return o->known && !o->pure && o->function != HISTORY_APPEND;
 }
 
+/* Returns the head of the list for an observed value. Heads are numbered after the operations. */
+static uint32_t value_head(const struct register_part *p, uint32_t observed)
+{
+    return p->count + observed;
+}
+
+/* Returns the head of a list that is not divided by value. */
+static uint32_t single_head(const struct register_part *p)
+{
+    return p->count;
+}
+
 /* Returns the operation's list head in known_readers. */
 static uint32_t known_readers_head(const struct register_part *p, const struct lin_operation *o)
 {
-    return p->count + (p->appends ? 0 : o->reads);
+    return p->appends ? single_head(p) : value_head(p, o->reads);
 }
 
 static uint32_t writers_head(const struct register_part *p, const struct lin_operation *o)
 {
-    return p->count + (p->appends ? 0 : observed_at(p, o->writes));
+    return p->appends ? single_head(p) : value_head(p, observed_at(p, o->writes));
 }
 
 /* Appends an operation to the lists that are ordered by return. */
@@ -274,7 +286,7 @@ static void list_by_return(struct register_part *p, uint32_t i)
         lin_list_add(&p->known_readers, known_readers_head(p, o), i);
     }
     if (is_overwriter(o)) {
-        lin_list_add(&p->overwriters, p->count, i);
+        lin_list_add(&p->overwriters, single_head(p), i);
     }
 }
 
@@ -285,22 +297,18 @@ static void list_by_invocation(struct register_part *p, uint32_t i)
         lin_list_add(&p->writers, writers_head(p, o), i);
     }
     if (o->reads != NOTHING) {
-        lin_list_add(&p->readers, p->count + o->reads, i);
+        lin_list_add(&p->readers, value_head(p, o->reads), i);
     }
 }
 
 /* For each operation, finds the earliest return of an overwriter invoked after the operation
- * returned. invocations is sorted. The operations are visited from the last return to the first, so
+ * returned. Both arrays are sorted. The operations are visited from the last return to the first, so
  * the set of such overwriters only grows. It consists of those from invocations[later] on. */
-static void compute_visibility(struct register_part *p, const struct by_event *invocations)
+static void compute_visibility(struct register_part *p, const struct by_event *invocations,
+                               const struct by_event *returns)
 {
-    uint32_t earliest = UINT32_MAX, later = p->count;
+    uint32_t earliest = NEVER, later = p->count;
     p->visible_until = lin_alloc_array(p->count, sizeof *p->visible_until);
-    struct by_event *returns = lin_alloc_array(p->count, sizeof *returns);
-    for (uint32_t i = 0; i < p->count; i++) {
-        returns[i] = (struct by_event){p->operations[i].returned, i};
-    }
-    qsort(returns, p->count, sizeof *returns, compare_events);
     for (uint32_t i = p->count; i-- > 0;) {
         for (; later > 0 && invocations[later - 1].event > returns[i].event; later--) {
             const struct lin_operation *o = &p->operations[invocations[later - 1].operation];
@@ -310,7 +318,6 @@ static void compute_visibility(struct register_part *p, const struct by_event *i
         }
         p->visible_until[returns[i].operation] = earliest;
     }
-    free(returns);
 }
 
 static void make_lists(struct register_part *p)
@@ -321,23 +328,21 @@ static void make_lists(struct register_part *p)
     lin_list_init(&p->writers, n, heads);
     lin_list_init(&p->readers, n, heads);
     lin_list_init(&p->overwriters, n, 1);
-    struct by_event *sorted = lin_alloc_array(n, sizeof *sorted);
+    struct by_event *invocations = lin_alloc_array(n, sizeof *invocations);
+    struct by_event *returns = lin_alloc_array(n, sizeof *returns);
     for (uint32_t i = 0; i < n; i++) {
-        sorted[i] = (struct by_event){p->operations[i].returned, i};
+        invocations[i] = (struct by_event){.event = p->operations[i].invoked, .operation = i};
+        returns[i] = (struct by_event){.event = p->operations[i].returned, .operation = i};
     }
-    qsort(sorted, n, sizeof *sorted, compare_events);
+    qsort(invocations, n, sizeof *invocations, compare_events);
+    qsort(returns, n, sizeof *returns, compare_events);
     for (uint32_t i = 0; i < n; i++) {
-        list_by_return(p, sorted[i].operation);
+        list_by_invocation(p, invocations[i].operation);
+        list_by_return(p, returns[i].operation);
     }
-    for (uint32_t i = 0; i < n; i++) {
-        sorted[i] = (struct by_event){p->operations[i].invoked, i};
-    }
-    qsort(sorted, n, sizeof *sorted, compare_events);
-    for (uint32_t i = 0; i < n; i++) {
-        list_by_invocation(p, sorted[i].operation);
-    }
-    compute_visibility(p, sorted);
-    free(sorted);
+    compute_visibility(p, invocations, returns);
+    free(invocations);
+    free(returns);
 }
 
 static void *prepare(const struct history *h, bool nil_is_empty, struct lin_operation *operations,
@@ -463,25 +468,25 @@ static void unplace(void *part, uint32_t operation)
     }
 }
 
-/* Returns the invocation event of a list's first operation, or UINT32_MAX if the list is empty. */
+/* Returns the invocation event of a list's first operation, or NEVER if the list is empty. */
 static uint32_t first_invoked(const struct register_part *p, const struct lin_list *l,
                               uint32_t head)
 {
     uint32_t first = l->next[head];
-    return first == head ? UINT32_MAX : p->operations[first].invoked;
+    return first == head ? NEVER : p->operations[first].invoked;
 }
 
 static uint32_t first_returned(const struct register_part *p, const struct lin_list *l,
                                uint32_t head)
 {
     uint32_t first = l->next[head];
-    return first == head ? UINT32_MAX : p->operations[first].returned;
+    return first == head ? NEVER : p->operations[first].returned;
 }
 
 /* Returns true if the value must be read before any operation can write it again. */
 static bool is_unreachable(const struct register_part *p, uint32_t observed)
 {
-    uint32_t head = p->count + observed;
+    uint32_t head = value_head(p, observed);
     return first_invoked(p, &p->writers, head) > first_returned(p, &p->known_readers, head);
 }
 
@@ -495,11 +500,11 @@ static lin_state normalize(const void *part, lin_state state)
     if (p->appends || at == NOTHING) {
         return state;
     }
-    uint32_t first_read = first_invoked(p, &p->readers, p->count + at);
-    if (first_read == UINT32_MAX) {
+    uint32_t first_read = first_invoked(p, &p->readers, value_head(p, at));
+    if (first_read == NEVER) {
         return LIN_DEAD;
     }
-    bool is_overwritten = first_returned(p, &p->overwriters, p->count) < first_read;
+    bool is_overwritten = first_returned(p, &p->overwriters, single_head(p)) < first_read;
     return is_overwritten && !is_unreachable(p, at) ? LIN_DEAD : state;
 }
 
@@ -510,8 +515,11 @@ static bool is_unobservable(const void *part, uint32_t operation)
         return false;
     }
     uint32_t at = observed_at(p, p->operations[operation].writes);
-    uint32_t needed = at == NOTHING ? UINT32_MAX : first_invoked(p, &p->readers, p->count + at);
-    return needed == UINT32_MAX || needed > p->visible_until[operation];
+    if (at == NOTHING) {
+        return true;
+    }
+    uint32_t first_read = first_invoked(p, &p->readers, value_head(p, at));
+    return first_read == NEVER || first_read > p->visible_until[operation];
 }
 
 static bool has_unreachable_value(const struct register_part *p, lin_state state)
@@ -534,7 +542,7 @@ static bool is_prefix_state(const struct register_part *p, lin_state state, uint
  * grow, so it must be a prefix of what a known reader requires. */
 static bool has_unsatisfiable_read(const struct register_part *p, lin_state left, lin_state state)
 {
-    const uint32_t head = p->count;
+    const uint32_t head = single_head(p);
     const uint32_t reader = p->known_readers.next[head]; /* the first to return */
     const uint32_t writer = p->writers.next[head];       /* the first to be invoked */
     if (reader == head) {
