@@ -17,20 +17,18 @@
 #include "checker/linearizability_internal.h"
 #include "checker/linearizability_list.h"
 
-#define NONE UINT32_MAX
-
 /* A search step: one operation and the pure operations placed after it. */
 struct frame {
     uint32_t operation;
-    uint32_t placed_before; /* length of the order */
+    uint32_t order_count_before;
     lin_state state_before;
-    lin_state saved_pre_unknown; /* see struct search */
-    bool is_final;               /* skip alternatives when backtracking */
+    lin_state pre_unknown_before; /* see struct search */
+    bool is_final;                /* skip alternatives when backtracking */
 };
 
 struct search {
     const struct lin_model *model;
-    void *part; /* the result of model->prepare() */
+    void *model_data; /* the result of model->prepare() */
     /* Operations with known outcomes precede those with unknown outcomes. Each group is sorted by
      * invocation time. */
     struct lin_operation *operations;
@@ -45,7 +43,7 @@ struct search {
 
     /* Per known operation, the number of operations invoked before it returned. */
     uint32_t *known_before, *unknown_before;
-    uint64_t *placed;         /* bits, by known operation */
+    uint64_t *placed_known;   /* one bit per operation with a known outcome */
     uint64_t *placed_unknown; /* one bit per operation with an unknown outcome, numbered from 0 */
 
     lin_state state;
@@ -74,6 +72,26 @@ static uint32_t known_head(const struct search *s)
 static uint32_t unknown_head(const struct search *s)
 {
     return s->count + 1;
+}
+
+static uint32_t returns_head(const struct search *s)
+{
+    return s->count;
+}
+
+static uint32_t kind_head(const struct search *s, uint32_t kind)
+{
+    return s->count + kind;
+}
+
+static bool is_head(const struct search *s, uint32_t node)
+{
+    return node >= s->count;
+}
+
+static bool is_known(const struct search *s, uint32_t operation)
+{
+    return operation < s->known_count;
 }
 
 /* ---- preparing ------------------------------------------------------------------------------- */
@@ -165,17 +183,17 @@ static void make_lists(struct search *s)
     struct by_return *sorted = lin_alloc_array(n, sizeof *sorted);
     for (uint32_t i = 0; i < n; i++) {
         if (!is_useless(&s->operations[i])) {
-            lin_list_add(&s->waiting, i < s->known_count ? known_head(s) : unknown_head(s), i);
+            lin_list_add(&s->waiting, is_known(s, i) ? known_head(s) : unknown_head(s), i);
         }
         sorted[i] = (struct by_return){s->operations[i].returned, i};
     }
     qsort(sorted, s->known_count, sizeof *sorted, compare_returns);
     for (uint32_t i = 0; i < n; i++) {
         uint32_t o = sorted[i].operation;
-        if (i < s->known_count) {
-            lin_list_add(&s->returns, n, o);
+        if (is_known(s, o)) {
+            lin_list_add(&s->returns, returns_head(s), o);
         }
-        lin_list_add(&s->kinds, n + s->operations[o].kind, o);
+        lin_list_add(&s->kinds, kind_head(s, s->operations[o].kind), o);
     }
     free(sorted);
 }
@@ -186,7 +204,7 @@ static void search_init(struct search *s, const struct lin_partition *part,
     *s = (struct search){.model = part->model, .budget = budget, .pre_unknown = LIN_NO_STATE};
     collect(s, part);
     s->known_left = s->known_count;
-    s->part = s->model->prepare(part->history, s->operations, s->count);
+    s->model_data = s->model->prepare(part->history, s->operations, s->count);
     make_lists(s);
     size_t n = s->count, known = s->known_count;
     s->known_before = lin_alloc_array(known, sizeof *s->known_before);
@@ -196,25 +214,25 @@ static void search_init(struct search *s, const struct lin_partition *part,
         s->known_before[i] = count_before(s, 0, s->known_count, returned);
         s->unknown_before[i] = count_before(s, s->known_count, s->count, returned);
     }
-    s->placed = alloc_zeroed(known / 64 + 1, sizeof *s->placed);
+    s->placed_known = alloc_zeroed(known / 64 + 1, sizeof *s->placed_known);
     s->placed_unknown = alloc_zeroed((n - known) / 64 + 1, sizeof *s->placed_unknown);
     s->order = lin_alloc_array(n, sizeof *s->order);
     s->frames = lin_alloc_array(n, sizeof *s->frames);
     s->memo = lin_memo_new(budget->limits.memory_max_bytes);
-    s->state = s->model->initial(s->part);
+    s->state = s->model->initial(s->model_data);
 }
 
 static void search_close(struct search *s)
 {
     lin_memo_free(s->memo);
-    s->model->close(s->part);
+    s->model->close(s->model_data);
     free(s->operations);
     lin_list_close(&s->waiting);
     lin_list_close(&s->returns);
     lin_list_close(&s->kinds);
     free(s->known_before);
     free(s->unknown_before);
-    free(s->placed);
+    free(s->placed_known);
     free(s->placed_unknown);
     free(s->order);
     free(s->frames);
@@ -224,9 +242,9 @@ static void search_close(struct search *s)
 
 static void flip_bit(struct search *s, uint32_t operation)
 {
-    bool known = operation < s->known_count;
+    bool known = is_known(s, operation);
     uint32_t bit = known ? operation : operation - s->known_count;
-    uint64_t *bitmap = known ? s->placed : s->placed_unknown;
+    uint64_t *bitmap = known ? s->placed_known : s->placed_unknown;
     bitmap[bit / 64] ^= UINT64_C(1) << bit % 64;
 }
 
@@ -234,21 +252,21 @@ static void place(struct search *s, uint32_t operation)
 {
     lin_list_remove(&s->waiting, operation);
     lin_list_remove(&s->kinds, operation);
-    if (operation < s->known_count) {
+    if (is_known(s, operation)) {
         lin_list_remove(&s->returns, operation);
         s->known_left--;
     }
     flip_bit(s, operation);
-    s->model->place(s->part, operation);
+    s->model->place(s->model_data, operation);
     s->order[s->order_count++] = operation;
 }
 
 static void unplace_last(struct search *s)
 {
     uint32_t operation = s->order[--s->order_count];
-    s->model->unplace(s->part, operation);
+    s->model->unplace(s->model_data, operation);
     flip_bit(s, operation);
-    if (operation < s->known_count) {
+    if (is_known(s, operation)) {
         lin_list_restore(&s->returns, operation);
         s->known_left++;
     }
@@ -259,8 +277,8 @@ static void unplace_last(struct search *s)
 /* Returns the earliest pending return. The next operation must be invoked before it. */
 static uint32_t deadline(const struct search *s)
 {
-    uint32_t first = s->returns.next[s->count];
-    return first == s->count ? UINT32_MAX : s->operations[first].returned;
+    uint32_t first = s->returns.next[returns_head(s)];
+    return first == returns_head(s) ? UINT32_MAX : s->operations[first].returned;
 }
 
 /* Places all currently legal pure operations, and then normalizes the state. Returns true if it
@@ -269,18 +287,18 @@ static bool place_pure(struct search *s)
 {
     uint32_t before = s->order_count, next;
     lin_state same;
-    for (uint32_t i = s->waiting.next[known_head(s)]; i < s->count; i = next) {
+    for (uint32_t i = s->waiting.next[known_head(s)]; !is_head(s, i); i = next) {
         const struct lin_operation *o = &s->operations[i];
         next = s->waiting.next[i];
         if (o->invoked > deadline(s)) {
             break;
         }
         s->budget->steps++;
-        if (o->pure && s->model->step(s->part, s->state, o, &same)) {
+        if (o->pure && s->model->step(s->model_data, s->state, o, &same)) {
             place(s, i);
         }
     }
-    s->state = s->model->normalize(s->part, s->state);
+    s->state = s->model->normalize(s->model_data, s->state);
     return s->order_count > before;
 }
 
@@ -290,8 +308,7 @@ static bool place_pure(struct search *s)
 static bool has_earlier_equivalent(const struct search *s, uint32_t operation)
 {
     uint32_t limit = deadline(s);
-    uint32_t i = s->kinds.prev[operation];
-    for (; i < s->count; i = s->kinds.prev[i]) {
+    for (uint32_t i = s->kinds.prev[operation]; !is_head(s, i); i = s->kinds.prev[i]) {
         if (s->operations[i].invoked < limit) {
             return true;
         }
@@ -304,8 +321,8 @@ static bool is_unknown_redundant(const struct search *s, const struct lin_operat
                                  lin_state to)
 {
     lin_state without;
-    return s->pre_unknown != LIN_NO_STATE && s->model->step(s->part, s->pre_unknown, o, &without) &&
-           without == to;
+    return s->pre_unknown != LIN_NO_STATE &&
+           s->model->step(s->model_data, s->pre_unknown, o, &without) && without == to;
 }
 
 /* Tries to place an operation next. Returns false if it is illegal or pruned. */
@@ -313,12 +330,12 @@ static bool try_operation(struct search *s, uint32_t operation)
 {
     const struct lin_operation *o = &s->operations[operation];
     struct frame f = {.operation = operation,
-                      .placed_before = s->order_count,
+                      .order_count_before = s->order_count,
                       .state_before = s->state,
-                      .saved_pre_unknown = s->pre_unknown};
+                      .pre_unknown_before = s->pre_unknown};
     lin_state to;
     s->budget->steps++;
-    if (!s->model->step(s->part, s->state, o, &to)) {
+    if (!s->model->step(s->model_data, s->state, o, &to)) {
         return false;
     }
     const bool can_be_omitted = !o->known && to == s->state;
@@ -328,8 +345,8 @@ static bool try_operation(struct search *s, uint32_t operation)
     /* The model judges a state by the operations that remain, so this one is placed first. An
      * unknown operation whose result nothing can observe is better left out. */
     place(s, operation);
-    if (s->model->is_dead_end(s->part, f.state_before, to) ||
-        (!o->known && s->model->normalize(s->part, to) == LIN_DEAD)) {
+    if (s->model->is_dead_end(s->model_data, f.state_before, to) ||
+        (!o->known && s->model->normalize(s->model_data, to) == LIN_DEAD)) {
         unplace_last(s);
         return false;
     }
@@ -339,7 +356,7 @@ static bool try_operation(struct search *s, uint32_t operation)
     /* Between two dead states, an operation that nothing else can observe cannot affect the rest of
      * the order, so no other choice here would succeed where this one fails. */
     f.is_final = f.state_before == LIN_DEAD && s->state == LIN_DEAD &&
-                 s->model->is_unobservable(s->part, operation);
+                 s->model->is_unobservable(s->model_data, operation);
     s->frames[s->depth++] = f;
     return true;
 }
@@ -348,7 +365,7 @@ static bool try_operation(struct search *s, uint32_t operation)
 static bool try_following(struct search *s, uint32_t node)
 {
     const uint32_t limit = deadline(s);
-    for (uint32_t i = s->waiting.next[node]; i < s->count && s->operations[i].invoked < limit;
+    for (uint32_t i = s->waiting.next[node]; !is_head(s, i) && s->operations[i].invoked < limit;
          i = s->waiting.next[i]) {
         if (try_operation(s, i)) {
             return true;
@@ -357,15 +374,20 @@ static bool try_following(struct search *s, uint32_t node)
     return false;
 }
 
-/* Places the first viable candidate following `after`. If `after` is NONE, starts with the first
- * candidate. Known operations are tried before unknown ones. Returns false if none is left. */
-static bool descend(struct search *s, uint32_t after)
+/* Places the first viable candidate. Known operations are tried before unknown ones. Returns false
+ * if there is none. */
+static bool try_first(struct search *s)
 {
-    if (after != NONE && after >= s->known_count) {
-        return try_following(s, after);
+    return try_following(s, known_head(s)) || try_following(s, unknown_head(s));
+}
+
+/* Like try_first(), but continues after a candidate that has failed. */
+static bool try_next(struct search *s, uint32_t failed)
+{
+    if (try_following(s, failed)) {
+        return true;
     }
-    return try_following(s, after == NONE ? known_head(s) : after) ||
-           try_following(s, unknown_head(s));
+    return is_known(s, failed) && try_following(s, unknown_head(s));
 }
 
 /* Backtracks to the next alternative. Returns false if the search is exhausted. */
@@ -373,12 +395,12 @@ static bool backtrack(struct search *s)
 {
     while (s->depth > 0) {
         const struct frame f = s->frames[--s->depth];
-        while (s->order_count > f.placed_before) {
+        while (s->order_count > f.order_count_before) {
             unplace_last(s);
         }
         s->state = f.state_before;
-        s->pre_unknown = f.saved_pre_unknown;
-        if (!f.is_final && descend(s, f.operation)) {
+        s->pre_unknown = f.pre_unknown_before;
+        if (!f.is_final && try_next(s, f.operation)) {
             return true;
         }
     }
@@ -387,28 +409,34 @@ static bool backtrack(struct search *s)
 
 /* ---- the search ------------------------------------------------------------------------------ */
 
-/* Records the current configuration, advances the frontier, and sets gave_up at a limit. Returns
- * false if the configuration was already explored or does not fit. */
-static bool visit(struct search *s)
+/* Returns the key of the current configuration in the memo. It points into the bitmaps. */
+static struct lin_configuration current_configuration(const struct search *s)
 {
     uint32_t first = s->waiting.next[known_head(s)];
-    uint32_t due = s->returns.next[s->count];
-    uint32_t limit = deadline(s);
-    if (limit > s->frontier) {
-        s->frontier = limit;
-    }
+    uint32_t due = s->returns.next[returns_head(s)];
     /* The known operations before `first` are all placed, and no operation that was invoked after
      * the return of `due` is. Only the words of the bitmaps between those bounds are recorded. */
     ASSERT(first < s->known_before[due]);
     uint32_t word = first / 64, unknown = s->unknown_before[due];
-    struct lin_configuration c = {
+    return (struct lin_configuration){
         .state = s->state,
         .known_first = word,
         .known_words = (s->known_before[due] - 1) / 64 - word + 1,
-        .known = s->placed + word,
+        .known = s->placed_known + word,
         .unknown_words = (unknown + 63) / 64,
         .unknown = s->placed_unknown,
     };
+}
+
+/* Records the current configuration, advances the frontier, and sets gave_up at a limit. Returns
+ * false if the configuration was already explored or does not fit. */
+static bool visit(struct search *s)
+{
+    uint32_t limit = deadline(s);
+    if (limit > s->frontier) {
+        s->frontier = limit;
+    }
+    struct lin_configuration c = current_configuration(s);
     enum lin_memo_result result = lin_memo_visit(s->memo, &c, &s->budget->steps);
     if (result == LIN_MEMO_FULL || s->budget->steps > s->budget->limits.steps_max) {
         s->gave_up = true;
@@ -419,7 +447,7 @@ static bool visit(struct search *s)
 static enum lin_result run(struct search *s)
 {
     place_pure(s);
-    if (s->known_left > 0 && s->model->is_dead_end(s->part, LIN_NO_STATE, s->state)) {
+    if (s->known_left > 0 && s->model->is_dead_end(s->model_data, LIN_NO_STATE, s->state)) {
         return LIN_ILLEGAL;
     }
     while (s->known_left > 0) {
@@ -427,7 +455,7 @@ static enum lin_result run(struct search *s)
         if (s->gave_up) {
             return LIN_GAVE_UP;
         }
-        if (is_new && descend(s, NONE)) {
+        if (is_new && try_first(s)) {
             continue;
         }
         if (!backtrack(s)) {
