@@ -39,6 +39,12 @@ enum {
 #define TTL_US_MIN UINT64_C(1000000)
 #define TTL_US_MAX (UINT64_C(24) * 3600 * 1000000)
 
+/* An earlier ticket, whose deletion a waiter awaits. */
+struct predecessor {
+    char key[KEY_MAX_BYTES]; /* empty if none is known */
+    uint64_t version;
+};
+
 struct lock {
     struct supervision hold; /* first, so that the callbacks can convert their argument */
     const char *name;
@@ -50,8 +56,7 @@ struct lock {
     uint64_t current_ttl_us;         /* TTL in use: ttl_us or queue_ttl_us */
     char prefix[NAME_MAX_BYTES + 8]; /* "lock/NAME/" */
     char ticket[KEY_MAX_BYTES];      /* key of our ticket; empty until it is created */
-    char predecessor[KEY_MAX_BYTES]; /* preceding ticket; "" if first in the queue */
-    uint64_t predecessor_version;
+    struct predecessor predecessor;
     /* Next renewal of the held lock. hold.next_us can be earlier, for a check of the ticket. */
     uint64_t renew_at_us;
     bool has_ticket; /* the last search for a predecessor has found our ticket */
@@ -67,7 +72,7 @@ struct kv_request {
     struct buffer args;    /* an encoded map */
     const char *id;        /* request ID for deduplication, or NULL */
     bool batchable;        /* may be delayed for batching */
-    uint64_t index;        /* if nonzero, read locally once this index is applied */
+    uint64_t local_index;  /* if nonzero, read locally once this index is applied */
     uint64_t changed_from; /* if nonzero, block until the version differs */
 };
 
@@ -75,31 +80,26 @@ static void write_options(struct buffer *params, const struct kv_request *reques
                           uint64_t timeout_us)
 {
     struct open_map map = map_begin(params);
-    write_text(params, "timeout_ms");
-    write_u64(params, timeout_us / 1000);
+    write_u64_field(params, "timeout_ms", timeout_us / 1000);
     if (request->batchable) {
-        write_text(params, "batchable");
-        write_bool(params, true);
+        write_bool_field(params, "batchable", true);
     }
     if (request->id != NULL) {
-        write_text(params, "idempotency_key");
-        write_text(params, request->id);
+        write_text_field(params, "idempotency_key", request->id);
     }
-    if (request->index != 0) {
-        write_text(params, "read");
-        write_text(params, "local");
-        write_text(params, "index");
-        write_u64(params, request->index);
+    if (request->local_index != 0) {
+        write_text_field(params, "read", "local");
+        write_u64_field(params, "index", request->local_index);
     }
     if (request->changed_from != 0) {
-        write_text(params, "changed_from");
-        write_u64(params, request->changed_from);
+        write_u64_field(params, "changed_from", request->changed_from);
     }
     map_end(map);
 }
 
 /* Encodes the request, and closes its arguments. */
-static void write_request(struct buffer *params, struct kv_request *request, uint64_t timeout_us)
+static void write_request_take(struct buffer *params, struct kv_request *request,
+                               uint64_t timeout_us)
 {
     write_array(params, 4);
     write_text(params, "kv");
@@ -119,7 +119,7 @@ static enum err call_kv(struct lock *l, struct kv_request *request, uint64_t dea
     /* The node gets a slightly shorter timeout than the attempt, so that its reply arrives in
      * time. */
     uint64_t attempt_us = min_u64(left_us, RETRY_ATTEMPT_US);
-    write_request(&params, request, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
+    write_request_take(&params, request, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
     enum err e = retry_call(l->hold.retry, request->method, buffer_bytes(&params), deadline_us, out,
                             sent_us, errmsg);
     buffer_close(&params);
@@ -209,8 +209,7 @@ static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
     uint64_t sent_us = 0;
     l->current_ttl_us = l->ttl_us;
     write_map(&request.args, 1);
-    write_text(&request.args, "ttl_ms");
-    write_u64(&request.args, l->ttl_us / 1000);
+    write_u64_field(&request.args, "ttl_ms", l->ttl_us / 1000);
     enum err e = call_kv(l, &request, request_deadline_us(l), &result, &sent_us, errmsg);
     if (e == ERR_OK) {
         l->lease = view_u64(buffer_bytes(&result), "id");
@@ -222,19 +221,17 @@ static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
 
 /* Tries to renew the lease, and sets hold->next_us to the time of the next attempt. Only a success
  * changes hold->until_us. Sets SUPERVISE_LOST if the lease has ended. */
-static void renew_lease(struct supervision *hold)
+static void renew_lease(struct lock *l)
 {
-    struct lock *l = (struct lock *)hold;
+    struct supervision *hold = &l->hold;
     struct kv_request request = {
         .method = "propose", .name = "lease_keep", .batchable = has_queue_ttl(l)};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     uint64_t sent_us = 0;
     write_map(&request.args, 2);
-    write_text(&request.args, "id");
-    write_u64(&request.args, l->lease);
-    write_text(&request.args, "ttl_ms");
-    write_u64(&request.args, l->current_ttl_us / 1000);
+    write_u64_field(&request.args, "id", l->lease);
+    write_u64_field(&request.args, "ttl_ms", l->current_ttl_us / 1000);
     uint64_t deadline_us = min_u64(blocking_limit_us(l), retry_now_us() + l->ttl_us / 3);
     enum err e = call_kv(l, &request, deadline_us, &result, &sent_us, &errmsg);
     if (e == ERR_OK && view_bool(buffer_bytes(&result), "ended")) {
@@ -254,11 +251,21 @@ static void set_lease_ttl(struct lock *l, uint64_t ttl_us)
     if (l->current_ttl_us != ttl_us) {
         l->current_ttl_us = ttl_us;
         l->hold.until_us = min_u64(l->hold.until_us, retry_now_us() + usable_ttl_us(l));
-        renew_lease(&l->hold);
+        renew_lease(l);
     }
 }
 
 /* ---- waiting in the queue -------------------------------------------------------------------- */
+
+static bool has_predecessor(const struct lock *l)
+{
+    return l->predecessor.key[0] != 0;
+}
+
+static void forget_predecessor(struct lock *l)
+{
+    l->predecessor.key[0] = 0;
+}
 
 /* Joins the queue. Sets l->ticket and the fencing token. */
 static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
@@ -270,12 +277,9 @@ static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
     struct kv_request request = {.method = "propose", .name = "create", .id = id};
     struct buffer result = {0};
     write_map(&request.args, 3);
-    write_text(&request.args, "prefix");
-    write_text(&request.args, l->prefix);
-    write_text(&request.args, "value");
-    write_text(&request.args, owner);
-    write_text(&request.args, "lease");
-    write_u64(&request.args, l->lease);
+    write_text_field(&request.args, "prefix", l->prefix);
+    write_text_field(&request.args, "value", owner);
+    write_u64_field(&request.args, "lease", l->lease);
     enum err e = call_kv(l, &request, min_u64(l->hold.until_us, request_deadline_us(l)), &result,
                          NULL, errmsg);
     if (e == ERR_OK) {
@@ -308,24 +312,24 @@ static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTE
             return;
         }
         if (is_ticket(l, key)) {
-            if (l->predecessor[0] == 0) {
+            if (!has_predecessor(l)) {
                 view_text(item, "value", l->holder, sizeof l->holder);
             }
-            memcpy(l->predecessor, key, sizeof key);
-            l->predecessor_version = view_u64(item, "version");
+            memcpy(l->predecessor.key, key, sizeof key);
+            l->predecessor.version = view_u64(item, "version");
         }
     }
     view_text(page, "next", after, KEY_MAX_BYTES);
 }
 
-/* Runs a local read on any node that has applied our ticket. Stale reads are safe because earlier
- * tickets can only disappear. */
+/* Runs a local read on any node that has applied our ticket, and closes its arguments. Stale reads
+ * are safe because earlier tickets can only disappear. */
 static enum err query_local(struct lock *l, struct kv_request *request, uint64_t wait_us,
                             struct buffer *result, struct errmsg *errmsg)
 {
     struct buffer params = {0};
-    request->index = l->hold.token;
-    write_request(&params, request, wait_us);
+    request->local_index = l->hold.token;
+    write_request_take(&params, request, wait_us);
     enum err e = retry_wait(l->hold.retry, "query", buffer_bytes(&params), wait_us + REPLY_GRACE_US,
                             result, errmsg);
     buffer_close(&params);
@@ -333,18 +337,15 @@ static enum err query_local(struct lock *l, struct kv_request *request, uint64_t
 }
 
 /* Reads up to limit keys that follow the cursor `after`, and passes them to scan_page(). */
-static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
+static enum err scan_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
                              struct errmsg *errmsg)
 {
     struct kv_request request = {.name = "list"};
     struct buffer result = {0};
     write_map(&request.args, 3);
-    write_text(&request.args, "prefix");
-    write_text(&request.args, l->prefix);
-    write_text(&request.args, "limit");
-    write_u64(&request.args, limit);
-    write_text(&request.args, "after");
-    write_text(&request.args, after);
+    write_text_field(&request.args, "prefix", l->prefix);
+    write_u64_field(&request.args, "limit", limit);
+    write_text_field(&request.args, "after", after);
     enum err e = query_local(l, &request, REPLY_US, &result, errmsg);
     if (e == ERR_OK) {
         scan_page(l, buffer_bytes(&result), after);
@@ -359,13 +360,13 @@ static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_
 static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
 {
     static const uint64_t distances[] = {64, 512};
-    const uint64_t known_version = l->predecessor_version, token = l->hold.token;
+    const uint64_t known_version = l->predecessor.version, token = l->hold.token;
     for (size_t i = 0; i < sizeof distances / sizeof distances[0]; i++) {
         char after[KEY_MAX_BYTES];
         const uint64_t from = token > distances[i] ? token - distances[i] : 0;
         snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, from);
-        enum err e = list_tickets(l, distances[i], after, errmsg);
-        const bool has_found_nearer = l->predecessor_version != known_version;
+        enum err e = scan_tickets(l, distances[i], after, errmsg);
+        const bool has_found_nearer = l->predecessor.version != known_version;
         if (e != ERR_OK || has_found_nearer) {
             return e;
         }
@@ -377,22 +378,20 @@ static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
  * after scanning from the head of the queue to our ticket. */
 static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
 {
-    char after[KEY_MAX_BYTES] = "", known[KEY_MAX_BYTES];
-    uint64_t known_version = l->predecessor_version;
+    char after[KEY_MAX_BYTES] = "";
+    const struct predecessor previous = l->predecessor;
     enum err e;
-    memcpy(known, l->predecessor, sizeof known);
-    l->predecessor[0] = 0;
+    forget_predecessor(l);
     l->has_ticket = false;
     do {
-        e = list_tickets(l, FRONT_TICKETS, after, errmsg);
-    } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
+        e = scan_tickets(l, FRONT_TICKETS, after, errmsg);
+    } while (e == ERR_OK && after[0] != 0 && !has_predecessor(l));
     l->is_far = after[0] != 0; /* The scan has stopped before our ticket. */
     if (!l->is_far) {
         return e;
     }
-    if (known[0] != 0) { /* The earlier predecessor may still exist, which saves a search. */
-        memcpy(l->predecessor, known, sizeof known);
-        l->predecessor_version = known_version;
+    if (previous.key[0] != 0) { /* It may still exist, which saves a search. */
+        l->predecessor = previous;
         return e;
     }
     if (e != ERR_OK) {
@@ -415,11 +414,10 @@ static uint64_t watch_timeout_us(const struct lock *l)
 static enum err wait_for_predecessor(struct lock *l, struct errmsg *errmsg)
 {
     for (uint64_t wait_us = watch_timeout_us(l); wait_us > 0; wait_us = watch_timeout_us(l)) {
-        struct kv_request request = {.name = "get", .changed_from = l->predecessor_version};
+        struct kv_request request = {.name = "get", .changed_from = l->predecessor.version};
         struct buffer result = {0};
         write_map(&request.args, 1);
-        write_text(&request.args, "key");
-        write_text(&request.args, l->predecessor);
+        write_text_field(&request.args, "key", l->predecessor.key);
         enum err e = query_local(l, &request, wait_us, &result, errmsg);
         buffer_close(&result);
         if (e != ERR_TIMEOUT) {
@@ -438,7 +436,7 @@ static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
                           l->holder[0] != 0 ? l->holder : "another client");
     }
     if (retry_now_us() >= hold->next_us) {
-        renew_lease(hold);
+        renew_lease(l);
     }
     if (hold->state == SUPERVISE_LOST || retry_now_us() >= hold->until_us) {
         return err_format(errmsg, ERR_FENCED,
@@ -447,17 +445,39 @@ static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* A search from far back in the queue stops before our ticket, and so proves nothing about it. */
+static bool is_ticket_missing(const struct lock *l)
+{
+    return !l->is_far && !l->has_ticket;
+}
+
 static bool is_acquired(const struct lock *l)
 {
-    return l->predecessor[0] == 0 && l->hold.state == SUPERVISE_HELD &&
+    return !has_predecessor(l) && l->hold.state == SUPERVISE_HELD &&
            retry_now_us() < l->hold.until_us;
+}
+
+/* Takes the result of a request. Returns it if it is a permanent error. After a transient one,
+ * sleeps so that the caller does not spin, unless a timeout has already taken its time. */
+static enum err back_off(struct lock *l, enum err e, struct errmsg *errmsg)
+{
+    if (e != ERR_OK && !retry_is_transient(e)) {
+        return e;
+    }
+    if (e == ERR_OK || e == ERR_TIMEOUT) {
+        return ERR_OK;
+    }
+    if (!retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
+        return err_format(errmsg, ERR_CANCELED, "canceled");
+    }
+    return ERR_OK;
 }
 
 static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
 {
     for (;;) {
         enum err e = find_predecessor(l, errmsg);
-        if (e == ERR_OK && !l->is_far && !l->has_ticket) {
+        if (e == ERR_OK && is_ticket_missing(l)) {
             return err_format(errmsg, ERR_FENCED,
                               "the key %s was deleted while waiting for the lock", l->ticket);
         }
@@ -468,16 +488,12 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
             }
             e = wait_for_predecessor(l, errmsg);
             if (e != ERR_TIMEOUT) { /* It may be gone, so find_predecessor() must not reuse it. */
-                l->predecessor[0] = 0;
+                forget_predecessor(l);
             }
         }
-        if (e != ERR_OK && !retry_is_transient(e)) {
+        e = back_off(l, e, errmsg);
+        if (e != ERR_OK) {
             return e;
-        }
-        /* A timeout has already taken its time. After other errors, the loop could spin. */
-        const bool needs_delay = e != ERR_OK && e != ERR_TIMEOUT;
-        if (needs_delay && !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
-            return err_format(errmsg, ERR_CANCELED, "canceled");
         }
         e = keep_waiting(l, errmsg);
         if (e != ERR_OK) {
@@ -492,12 +508,11 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
  * A failed read proves nothing. */
 static void check_ticket(struct lock *l)
 {
-    struct kv_request request = {.method = "query", .name = "get", .index = l->hold.token};
+    struct kv_request request = {.method = "query", .name = "get", .local_index = l->hold.token};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     write_map(&request.args, 1);
-    write_text(&request.args, "key");
-    write_text(&request.args, l->ticket);
+    write_text_field(&request.args, "key", l->ticket);
     /* The read should end by the next renewal, but gets at least the time for a reply. */
     const uint64_t deadline_us =
         min_u64(max_u64(l->renew_at_us, retry_now_us() + REPLY_GRACE_US), blocking_limit_us(l));
@@ -521,7 +536,7 @@ static void maintain(struct supervision *hold)
     bool has_renewal_failed = false;
     if (retry_now_us() >= l->renew_at_us) {
         const uint64_t until_us = hold->until_us;
-        renew_lease(hold);
+        renew_lease(l);
         l->renew_at_us = hold->next_us;
         has_renewal_failed = hold->until_us == until_us;
     }
@@ -568,8 +583,7 @@ static void release(struct supervision *hold)
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     write_map(&request.args, 1);
-    write_text(&request.args, "id");
-    write_u64(&request.args, l->lease);
+    write_u64_field(&request.args, "id", l->lease);
     /* If the request fails, the lease simply expires. */
     call_kv(l, &request, retry_now_us() + RELEASE_US, &result, NULL, &errmsg);
     buffer_close(&result);

@@ -1,15 +1,10 @@
 /* moonkeeper run: runs a service and revokes its leases when it exits. The service reaches the
  * cluster through a private proxy (run_proxy.h) that tags each request with the run ID. Its leases
  * form a group, which is revoked once all its processes have exited. */
-#include <errno.h>
-#include <fcntl.h>
 #include <inttypes.h>
-#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
-#include <unistd.h>
 
 #include "base/alloc.h"
 #include "cli/cli.h"
@@ -17,6 +12,7 @@
 #include "cli/exec/member_check.h"
 #include "cli/exec/run_proxy.h"
 #include "cli/exec/supervise.h"
+#include "cli/exec/watchdog_fifo.h"
 #include "os/read_file.h"
 #include "os/system_entropy.h"
 #include "wire/view.h"
@@ -32,152 +28,19 @@ enum {
     RELEASE_US = 10000000,       /* timeout for revoking the leases */
     COMMAND_BYTES_MAX = 4 << 20, /* size of this process's command line */
     WATCHDOG_DEFAULT_US = 60000000,
-    WATCHDOG_SECONDS_MAX = 65535,
-};
-
-/* The value of hold.until_us, the time at which the watchdog fires, while it is not armed. */
-#define DISARMED UINT64_MAX
-
-/* Emulates the kernel watchdog protocol on a FIFO. Any byte resets the timer, and closing after "V"
- * disarms it. FIFOs have no watchdog ioctls, so "Ctimeout=30\n" sets the timeout in seconds. */
-struct watchdog {
-    const char *path; /* NULL: none */
-    bool created;     /* created by this process; removed on exit */
-    int fd;           /* -1: none */
-    int writer;       /* write end kept open to prevent EOF, or -1 */
-    uint64_t timeout_us;
-    uint64_t polled_us; /* time of the previous poll */
-    bool expect_close;  /* last byte was V, so closing disarms the watchdog */
-    char command[32];   /* incomplete command line, such as "Ctime" */
-    size_t command_size;
 };
 
 struct run {
     struct supervision hold; /* first, so that the callbacks can convert their argument */
     struct run_proxy *proxy;
     struct member_check member_check;
-    struct watchdog watchdog;
+    struct watchdog_fifo watchdog;
     uint64_t refresh_at_us;
-    bool no_target;              /* the proxy has no member to forward requests to */
+    bool no_target;              /* the last refresh left the proxy without a member to use */
     bool contacted;              /* a node has replied, so leases may exist */
     char id[24];                 /* run ID, which names the group of leases */
     char http[ADDRESS_TEXT_MAX]; /* address of the proxy */
 };
-
-/* ---- the watchdog --------------------------------------------------------------------------- */
-
-static int open_watchdog(const struct cli *cli, struct watchdog *w)
-{
-    char errmsg[400];
-    struct stat file;
-    if (w->path == NULL) {
-        return EXIT_OK;
-    }
-    w->created = mkfifo(w->path, 0600) == 0;
-    if (!w->created && errno != EEXIST) {
-        snprintf(errmsg, sizeof errmsg, "cannot create FIFO %s: %s", w->path, strerror(errno));
-        return cli_fail(cli, ERR_IO, errmsg, NULL);
-    }
-    /* Check the file type first: opening a real watchdog device would arm it and reboot the
-     * host. */
-    bool is_pipe = stat(w->path, &file) == 0 && S_ISFIFO(file.st_mode);
-    if (is_pipe) {
-        w->fd = open(w->path, O_RDONLY | O_NONBLOCK | O_CLOEXEC);
-    }
-    if (w->fd >= 0) {
-        w->writer = open(w->path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
-    }
-    if (w->writer < 0) {
-        snprintf(errmsg, sizeof errmsg, "cannot use %s as a watchdog: %s", w->path,
-                 is_pipe ? strerror(errno) : "file exists and is not a FIFO");
-        return cli_fail(cli, ERR_IO, errmsg, "Use --watchdog with a path that does not exist yet");
-    }
-    return EXIT_OK;
-}
-
-static void close_watchdog(const struct watchdog *w)
-{
-    if (w->fd >= 0) {
-        close(w->fd);
-        close(w->writer);
-    }
-    if (w->created) {
-        unlink(w->path);
-    }
-}
-
-static void handle_watchdog_command(struct watchdog *w)
-{
-    static const char prefix[] = "Ctimeout=";
-    uint64_t seconds;
-    w->command[w->command_size] = 0;
-    w->command_size = 0;
-    if (strncmp(w->command, prefix, strlen(prefix)) == 0 &&
-        cli_parse_number(w->command + strlen(prefix), WATCHDOG_SECONDS_MAX, &seconds) &&
-        seconds > 0) {
-        w->timeout_us = seconds * 1000000;
-    } else if (supervise_can_log()) {
-        fprintf(stderr, "moonkeeper: unknown watchdog command \"%s\"\n", w->command);
-    }
-}
-
-/* Processes one input byte. Takes and returns whether the watchdog is armed. */
-static bool handle_watchdog_byte(struct watchdog *w, char byte, bool armed)
-{
-    if (w->command_size > 0 || byte == 'C') {
-        if (byte == '\n' || w->command_size == sizeof w->command - 1) {
-            handle_watchdog_command(w);
-        } else {
-            w->command[w->command_size++] = byte;
-        }
-        return true;
-    }
-    /* A newline neither arms the watchdog nor cancels a "V", so that `echo V` works. */
-    w->expect_close = byte == 'V' || (w->expect_close && byte == '\n');
-    return byte != '\n' || armed;
-}
-
-/* Returns true if no other process has the FIFO open for writing. A FIFO reports POLLHUP only when
- * it has no writer at all, so w->writer is closed for the test and then reopened. */
-static bool probe_is_closed(struct watchdog *w)
-{
-    char path[64];
-    struct pollfd p = {.fd = w->fd, .events = POLLIN};
-    close(w->writer);
-    bool closed = poll(&p, 1, 0) > 0 && p.revents == POLLHUP;
-    /* The FIFO is reopened through its descriptor, because its path may have been replaced. */
-    snprintf(path, sizeof path, "/proc/self/fd/%d", w->fd);
-    w->writer = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
-    return closed;
-}
-
-/* Reads pending pings. They are assumed to have arrived at the time of the previous poll, because
- * this process may have been suspended since then. */
-static void poll_watchdog(struct run *r)
-{
-    struct watchdog *w = &r->watchdog;
-    uint64_t now_us = retry_now_us();
-    bool armed = r->hold.until_us != DISARMED, was_fed = false;
-    while (w->fd >= 0) { /* There is nothing to read without --watchdog. */
-        char text[256];
-        const ssize_t got = read(w->fd, text, sizeof text);
-        if (got <= 0) {
-            break;
-        }
-        for (ssize_t i = 0; i < got; i++) {
-            armed = handle_watchdog_byte(w, text[i], armed);
-        }
-        was_fed = true;
-    }
-    if (was_fed) {
-        r->hold.until_us = armed ? w->polled_us + w->timeout_us : DISARMED;
-    }
-    if (w->expect_close && probe_is_closed(w)) {
-        w->expect_close = false;
-        r->hold.until_us = DISARMED;
-    }
-    w->polled_us = now_us;
-}
 
 /* ---- the cluster ---------------------------------------------------------------------------- */
 
@@ -206,11 +69,11 @@ static enum err refresh_members(struct run *r, struct errmsg *errmsg)
     if (e == ERR_OK) {
         struct bytes confirmed = member_check_filter(
             &r->member_check, r->hold.cli, buffer_bytes(&members), retry_cancel_fd(r->hold.retry));
-        bool no_target = !run_proxy_set_members(r->proxy, confirmed);
-        if (no_target && !r->no_target && supervise_can_log()) {
+        const bool has_target = run_proxy_set_members(r->proxy, confirmed);
+        if (!has_target && !r->no_target && supervise_can_log()) {
             warn_no_target(confirmed);
         }
-        r->no_target = no_target;
+        r->no_target = !has_target;
         r->contacted = true;
     }
     r->refresh_at_us = now_us + REFRESH_US;
@@ -220,11 +83,11 @@ static enum err refresh_members(struct run *r, struct errmsg *errmsg)
 
 /* Does the periodic work. The lease of struct supervision is the watchdog timer here; the service
  * renews its leases in the cluster by itself. */
-static void renew(struct supervision *hold)
+static void maintain(struct supervision *hold)
 {
     struct run *r = (struct run *)hold;
     struct errmsg errmsg = {""};
-    poll_watchdog(r);
+    watchdog_fifo_poll(&r->watchdog, &hold->until_us);
     if (retry_now_us() >= r->refresh_at_us) {
         refresh_members(r, &errmsg);
     }
@@ -243,7 +106,7 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
         fprintf(stderr, "moonkeeper: no node is reachable yet (%s); starting the command anyway\n",
                 errmsg->text);
     }
-    hold->until_us = DISARMED;
+    hold->until_us = WATCHDOG_FIFO_DISARMED;
     r->watchdog.polled_us = retry_now_us();
     supervise_setenv(hold, "MOONKEEPER_HTTP", r->http);
     if (r->watchdog.path != NULL) {
@@ -400,7 +263,7 @@ static int prepare_run(struct run *r, const char *http, char **argv)
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
-    return open_watchdog(cli, &r->watchdog);
+    return watchdog_fifo_open(cli, &r->watchdog);
 }
 
 int cmd_run(struct cli *cli, int argc, char **argv)
@@ -441,7 +304,7 @@ int cmd_run(struct cli *cli, int argc, char **argv)
                                   .stop_us = STOP_MS * UINT64_C(1000),
                                   .is_service = true,
                                   .acquire = acquire,
-                                  .renew = renew,
+                                  .renew = maintain,
                                   .release = release};
     if (supervise_parse_duration(cli, "stop", stop, &r.hold.stop_us) != EXIT_OK ||
         client_check_endpoints(cli) != EXIT_OK) {
@@ -458,6 +321,6 @@ int cmd_run(struct cli *cli, int argc, char **argv)
     }
     run_proxy_stop(r.proxy);
     member_check_close(&r.member_check);
-    close_watchdog(&r.watchdog);
+    watchdog_fifo_close(&r.watchdog);
     return exit_code;
 }
