@@ -33,30 +33,30 @@ struct destination {
     char cluster[MEMBER_NAME_MAX + 1]; /* prefix of a generated name; empty if one was given */
 };
 
-static void generate_name(const char *cluster, const struct backup_info *found,
+static void generate_name(const char *cluster, const struct backup_info *info,
                           char out[PATHS_NAME_BYTES])
 {
     char time[UTC_TEXT_BYTES];
     snprintf(out, PATHS_NAME_BYTES, "%s-%s-%" PRIu64 SUFFIX, cluster,
-             utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time), found->last.index);
+             utc_format(info->wall_ms, "%Y%m%dT%H%M%SZ", time), info->last.index);
 }
 
 /* Syncs and verifies the file, then renames it into place. Generates the final name if the
  * destination has none. */
 static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
-                            struct destination *destination, struct backup_info *found,
+                            struct destination *destination, struct backup_info *info,
                             struct errmsg *errmsg)
 {
     enum err err = fs->v->sync(file);
     if (err != ERR_OK) {
         goto fail;
     }
-    err = backup_check(fs, destination->temp_name, found, errmsg);
+    err = backup_check(fs, destination->temp_name, info, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     if (destination->final.name[0] == 0) {
-        generate_name(destination->cluster, found, destination->final.name);
+        generate_name(destination->cluster, info, destination->final.name);
     }
     err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
     if (err != ERR_OK) {
@@ -74,7 +74,7 @@ fail:
 }
 
 static enum err write_backup(const struct cli *cli, bool local, const struct fs_port *fs,
-                             struct destination *destination, struct backup_info *found,
+                             struct destination *destination, struct backup_info *info,
                              struct errmsg *errmsg)
 {
     struct fs_file *file = NULL;
@@ -88,7 +88,7 @@ static enum err write_backup(const struct cli *cli, bool local, const struct fs_
     }
     err = fetch_snapshot(cli, local, fs, file, errmsg);
     if (err == ERR_OK) {
-        err = commit_file(fs, file, destination, found, errmsg);
+        err = commit_file(fs, file, destination, info, errmsg);
     }
     if (err != ERR_OK) {
         fs->v->remove(fs->ctx, destination->temp_name);
@@ -123,7 +123,7 @@ static enum err fetch_unlinked(const struct cli *cli, bool local, const struct f
                                struct fs_file **out, struct errmsg *errmsg)
 {
     static const char name[] = "state" SUFFIX;
-    struct backup_info found = {0};
+    struct backup_info info = {0};
     enum err err = output_file_create_temp(fs, name, out, errmsg);
     if (err != ERR_OK) {
         *out = NULL;
@@ -131,7 +131,7 @@ static enum err fetch_unlinked(const struct cli *cli, bool local, const struct f
     }
     err = fetch_snapshot(cli, local, fs, *out, errmsg);
     if (err == ERR_OK) {
-        err = backup_check(fs, name, &found, errmsg);
+        err = backup_check(fs, name, &info, errmsg);
     }
     fs->v->remove(fs->ctx, name);
     return err;
@@ -195,19 +195,19 @@ static bool has_backup_suffix(const char *name)
 static void on_dir_entry(void *arg, const char *name)
 {
     struct listing *l = arg;
-    struct backup_info found;
+    struct backup_info info;
     char generated[PATHS_NAME_BYTES];
     /* Check the suffix first, because opening another kind of file, such as a pipe, can block. */
-    if (!has_backup_suffix(name) || backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
-        found.cluster_id != l->cluster_id) {
+    if (!has_backup_suffix(name) || backup_read_header(l->fs, name, &info, NULL) != ERR_OK ||
+        info.cluster_id != l->cluster_id) {
         return;
     }
-    generate_name(l->cluster, &found, generated);
+    generate_name(l->cluster, &info, generated);
     if (strcmp(name, generated) != 0) {
         return;
     }
     l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
-    l->at[l->count].index = found.last.index;
+    l->at[l->count].index = info.last.index;
     memcpy(l->at[l->count].name, name, strlen(name) + 1);
     l->count++;
 }
@@ -240,13 +240,37 @@ static enum err prune_backups(const struct fs_port *fs, const char *cluster, uin
     return ERR_OK;
 }
 
-/* ---- subcommand ------------------------------------------------------------------------------ */
+/* ---- output ---------------------------------------------------------------------------------- */
 
-static int print_summary(const struct cli *cli, const char *path, const struct backup_info *found,
+static void print_json(const struct cli *cli, const char *path, const struct backup_info *info,
+                       const char *time, bool changed)
+{
+    struct buffer out = {0};
+    char cluster[17];
+    snprintf(cluster, sizeof cluster, "%016" PRIx64, info->cluster_id);
+    struct open_map map = map_begin(&out);
+    write_text_field(&out, "file", path);
+    write_text_field(&out, "cluster", cluster);
+    write_u64_field(&out, "index", info->last.index);
+    write_u64_field(&out, "term", info->last.term);
+    write_text_field(&out, "time", time);
+    write_u64_field(&out, "keys", info->keys);
+    write_u64_field(&out, "bytes", info->bytes);
+    write_text(&out, "members");
+    write_array(&out, info->members.count);
+    for (uint32_t i = 0; i < info->members.count; i++) {
+        write_text(&out, info->members.at[i].name);
+    }
+    write_bool_field(&out, "changed", changed);
+    client_print_json_take(cli, map);
+}
+
+/* `changed` is true if this command has written the file. */
+static int print_summary(const struct cli *cli, const char *path, const struct backup_info *info,
                          bool changed)
 {
     char time[UTC_TEXT_BYTES];
-    utc_text(found->wall_ms, time);
+    utc_text(info->wall_ms, time);
     if (cli->output == OUTPUT_SIMPLE) {
         printf("%s\n", path);
         return EXIT_OK;
@@ -254,54 +278,39 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     if (cli->output == OUTPUT_TABLE) {
         printf("%s: state as of %s, up to entry %" PRIu64 " (term %" PRIu64 "); %" PRIu64
                " keys, %" PRIu64 " bytes, verified\n",
-               path, time, found->last.index, found->last.term, found->keys, found->bytes);
+               path, time, info->last.index, info->last.term, info->keys, info->bytes);
         return EXIT_OK;
     }
-    struct buffer out = {0};
-    char cluster[17];
-    snprintf(cluster, sizeof cluster, "%016" PRIx64, found->cluster_id);
-    struct open_map map = map_begin(&out);
-    write_text_field(&out, "file", path);
-    write_text_field(&out, "cluster", cluster);
-    write_u64_field(&out, "index", found->last.index);
-    write_u64_field(&out, "term", found->last.term);
-    write_text_field(&out, "time", time);
-    write_u64_field(&out, "keys", found->keys);
-    write_u64_field(&out, "bytes", found->bytes);
-    write_text(&out, "members");
-    write_array(&out, found->members.count);
-    for (uint32_t i = 0; i < found->members.count; i++) {
-        write_text(&out, found->members.at[i].name);
-    }
-    write_bool_field(&out, "changed", changed);
-    client_print_json_take(cli, map);
+    print_json(cli, path, info, time, changed);
     return EXIT_OK;
 }
 
 static int print_saved(const struct cli *cli, const struct paths_split *place,
-                       const struct backup_info *found)
+                       const struct backup_info *info)
 {
     char path[sizeof place->directory + sizeof place->name];
     const bool ends_in_slash = place->directory[strlen(place->directory) - 1] == '/';
     snprintf(path, sizeof path, "%s%s%s", place->directory, ends_in_slash ? "" : "/", place->name);
-    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, found, true);
+    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, info, true);
 }
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
 
 /* If keep is 0, no older backup is removed. */
 static int save_and_prune(const struct cli *cli, bool local, struct destination *destination,
                           uint64_t keep)
 {
     struct posix_fs *fs;
-    struct backup_info found = {0};
+    struct backup_info info = {0};
     struct errmsg errmsg = {""};
     enum err err = posix_fs_open_existing(destination->final.directory, &fs, &errmsg);
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, NULL);
     }
-    err = write_backup(cli, local, posix_fs_port(fs), destination, &found, &errmsg);
+    err = write_backup(cli, local, posix_fs_port(fs), destination, &info, &errmsg);
     if (err == ERR_OK && keep > 0) {
         err =
-            prune_backups(posix_fs_port(fs), destination->cluster, found.cluster_id, keep, &errmsg);
+            prune_backups(posix_fs_port(fs), destination->cluster, info.cluster_id, keep, &errmsg);
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {
@@ -309,7 +318,17 @@ static int save_and_prune(const struct cli *cli, bool local, struct destination 
             "Use --local to save this node's state, which may lack the latest writes";
         return cli_fail(cli, err, errmsg.text, err == ERR_NOT_LEADER ? hint : NULL);
     }
-    return print_saved(cli, &destination->final, &found);
+    return print_saved(cli, &destination->final, &info);
+}
+
+/* Reports any error, and returns the exit code. */
+static int fetch_cluster_name(const struct cli *cli, char *out, size_t capacity)
+{
+    struct buffer status = {0};
+    int exit_code = client_request(cli, "status", (struct bytes){0}, &status);
+    view_text(buffer_bytes(&status), "cluster", out, capacity);
+    buffer_close(&status);
+    return exit_code;
 }
 
 static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t keep)
@@ -331,11 +350,7 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
             path);
     }
     if (is_directory) {
-        struct buffer status = {0};
-        int exit_code = client_request(cli, "status", (struct bytes){0}, &status);
-        view_text(buffer_bytes(&status), "cluster", destination.cluster,
-                  sizeof destination.cluster);
-        buffer_close(&status);
+        int exit_code = fetch_cluster_name(cli, destination.cluster, sizeof destination.cluster);
         if (exit_code != EXIT_OK) {
             return exit_code;
         }
@@ -346,11 +361,11 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
     return save_and_prune(cli, local, &destination, keep);
 }
 
-static int save(struct cli *cli, const char *destination, bool local, uint64_t keep)
+static int save(struct cli *cli, const char *path, bool local, uint64_t keep)
 {
     struct errmsg errmsg = {""};
-    if (strcmp(destination, "-") != 0) {
-        return save_to_path(cli, destination, local, keep);
+    if (strcmp(path, "-") != 0) {
+        return save_to_path(cli, path, local, keep);
     }
     if (keep > 0) {
         return cli_usage_error(cli,
@@ -368,20 +383,20 @@ static int verify(struct cli *cli, const char *path)
 {
     struct paths_split place;
     struct posix_fs *fs;
-    struct backup_info found = {0};
+    struct backup_info info = {0};
     struct errmsg errmsg = {""};
     if (!paths_split(path, &place) || place.name[0] == 0) {
         return cli_usage_error(cli, "\"%s\" does not name a backup file", path);
     }
     enum err err = posix_fs_open_existing(place.directory, &fs, &errmsg);
     if (err == ERR_OK) {
-        err = backup_check(posix_fs_port(fs), place.name, &found, &errmsg);
+        err = backup_check(posix_fs_port(fs), place.name, &info, &errmsg);
         if (err == ERR_OK) {
             err = obsolete_check_backup(posix_fs_port(fs), place.name, &errmsg);
         }
         posix_fs_close(fs);
     }
-    return err == ERR_OK ? print_summary(cli, path, &found, false)
+    return err == ERR_OK ? print_summary(cli, path, &info, false)
                          : cli_fail(cli, err, errmsg.text, NULL);
 }
 

@@ -23,16 +23,19 @@
 /* The largest index that a user can give, so that the end of a half-open range cannot overflow. */
 #define LISTED_INDEX_MAX (UINT64_MAX - 1)
 
+/* The kind of an entry that cannot be decoded. */
+#define KIND_UNREADABLE ENTRY_KIND_COUNT
+
 /* What to list of the log entries. */
 struct selection {
     uint64_t from, to; /* both inclusive */
-    bool has_args;     /* Arguments may be confidential, so they are listed only on request. */
+    bool shows_args;   /* Arguments may be confidential, so they are listed only on request. */
 };
 
 struct log_report {
     struct cli *cli;
     struct inspection *inspection;
-    const struct inspected *found;
+    const struct inspected *summary;
     long pid; /* node using the directory, or 0 */
     struct selection selection;
     bool verify; /* Check the contents of the snapshots, and list no entries. */
@@ -101,12 +104,12 @@ static const char *verdict(const struct log_report *report)
     if (report->corrupt_count > 0) {
         return "corrupt";
     }
-    return report->found->torn ? "torn" : "valid";
+    return report->summary->torn ? "torn" : "valid";
 }
 
 static const char *kind_label(enum entry_kind kind)
 {
-    return kind == ENTRY_KIND_COUNT ? "unreadable" : entry_kind_name(kind);
+    return kind == KIND_UNREADABLE ? "unreadable" : entry_kind_name(kind);
 }
 
 static void write_text_or_nil(struct buffer *out, const char *key, const char *value)
@@ -119,33 +122,48 @@ static void write_text_or_nil(struct buffer *out, const char *key, const char *v
     }
 }
 
+static bool parse_index(const char *text, uint64_t *out)
+{
+    return cli_parse_number(text, LISTED_INDEX_MAX, out);
+}
+
 /* ---- snapshots ------------------------------------------------------------------------------ */
 
-/* Records a snapshot for the verdict and for -o json, and prints its line for -o table. */
-static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
+static void write_snapshot(const struct inspected_snapshot *snapshot, struct buffer *out)
 {
-    struct log_report *report = ctx;
-    bool corrupt = snapshot->corruption != ERR_OK;
-    report->snapshots_count++;
-    if (corrupt) {
-        record_corruption(report, snapshot->errmsg.text);
-    }
-    struct buffer *out = &report->snapshots;
     struct open_map map = map_begin(out);
     write_text_field(out, "file", snapshot->file);
     write_u64_field(out, "index", snapshot->info.last.index);
     write_u64_field(out, "term", snapshot->info.last.term);
     write_u64_field(out, "bytes", snapshot->info.bytes);
     write_u64_field(out, "pairs", snapshot->info.pairs);
-    write_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
+    write_text_or_nil(out, "corruption",
+                      snapshot->corruption != ERR_OK ? snapshot->errmsg.text : NULL);
     map_end(map);
-    if (report->cli->output == OUTPUT_TABLE && corrupt) {
+}
+
+static void print_snapshot(const struct inspected_snapshot *snapshot, bool is_verified)
+{
+    if (snapshot->corruption != ERR_OK) {
         printf("snapshot  %s: corrupt\n", snapshot->file);
-    } else if (report->cli->output == OUTPUT_TABLE) {
-        printf("snapshot  %s: up to entry %" PRIu64 " of term %" PRIu64 ", %" PRIu64
-               " keys, %" PRIu64 " bytes%s\n",
-               snapshot->file, snapshot->info.last.index, snapshot->info.last.term,
-               snapshot->info.pairs, snapshot->info.bytes, report->verify ? ", verified" : "");
+        return;
+    }
+    printf("snapshot  %s: up to entry %" PRIu64 " of term %" PRIu64 ", %" PRIu64 " keys, %" PRIu64
+           " bytes%s\n",
+           snapshot->file, snapshot->info.last.index, snapshot->info.last.term,
+           snapshot->info.pairs, snapshot->info.bytes, is_verified ? ", verified" : "");
+}
+
+static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
+{
+    struct log_report *report = ctx;
+    report->snapshots_count++;
+    if (snapshot->corruption != ERR_OK) {
+        record_corruption(report, snapshot->errmsg.text);
+    }
+    write_snapshot(snapshot, &report->snapshots);
+    if (report->cli->output == OUTPUT_TABLE) {
+        print_snapshot(snapshot, report->verify);
     }
 }
 
@@ -191,12 +209,12 @@ static void summarize_entry(const struct entry *e, struct entry_summary *out)
 /* An entry with the fields that both output formats list. */
 struct listed_entry {
     const struct inspected_entry *stored;
-    struct entry decoded; /* The kind is ENTRY_KIND_COUNT if the entry is unreadable. */
+    struct entry decoded;
     char machine[ENTRY_MACHINE_NAME_MAX + 1];
     struct entry_summary summary;
 };
 
-static void write_entry(const struct listed_entry *entry, bool has_args, struct buffer *out)
+static void write_entry(const struct listed_entry *entry, bool shows_args, struct buffer *out)
 {
     const struct entry_summary *summary = &entry->summary;
     struct open_map map = map_begin(out);
@@ -206,7 +224,7 @@ static void write_entry(const struct listed_entry *entry, bool has_args, struct 
     write_text_or_nil(out, "machine", entry->machine[0] != 0 ? entry->machine : NULL);
     write_text_or_nil(out, "command", summary->text[0] != 0 ? summary->text : NULL);
     write_text_or_nil(out, "user", summary->user[0] != 0 ? summary->user : NULL);
-    if (has_args && summary->args.size > 0) {
+    if (shows_args && summary->args.size > 0) {
         write_text(out, "args");
         write_raw(out, summary->args);
     }
@@ -225,7 +243,7 @@ static void add_entry_row(const struct listed_entry *entry, struct table *table)
     utc_text(entry->decoded.wall_ms, time_text);
     table_cell(table, TABLE_PLAIN, "%" PRIu64, entry->stored->index);
     table_cell(table, TABLE_PLAIN, "%" PRIu64, entry->stored->term);
-    table_cell(table, kind == ENTRY_KIND_COUNT ? TABLE_BAD : TABLE_PLAIN, "%s", kind_label(kind));
+    table_cell(table, kind == KIND_UNREADABLE ? TABLE_BAD : TABLE_PLAIN, "%s", kind_label(kind));
     table_cell(table, TABLE_PLAIN, "%s", entry->decoded.wall_ms > 0 ? time_text : "-");
     table_cell(table, TABLE_PLAIN, "%s", entry->machine);
     table_cell(table, TABLE_PLAIN, "%s", entry->summary.text);
@@ -238,16 +256,16 @@ static void add_entry_row(const struct listed_entry *entry, struct table *table)
 static void on_entry(void *ctx, const struct inspected_entry *stored)
 {
     struct log_report *report = ctx;
-    struct listed_entry entry = {.stored = stored, .decoded = {.kind = ENTRY_KIND_COUNT}};
+    struct listed_entry entry = {.stored = stored, .decoded = {.kind = KIND_UNREADABLE}};
     if (entry_decode(stored->body, &entry.decoded) != ERR_OK) {
-        entry.decoded = (struct entry){.kind = ENTRY_KIND_COUNT};
+        entry.decoded = (struct entry){.kind = KIND_UNREADABLE};
     }
     snprintf(entry.machine, sizeof entry.machine, "%.*s", (int)entry.decoded.machine.size,
              (const char *)entry.decoded.machine.data);
     summarize_entry(&entry.decoded, &entry.summary);
     report->entries_count++;
     if (report->cli->output == OUTPUT_JSON) {
-        write_entry(&entry, report->selection.has_args, &report->entries);
+        write_entry(&entry, report->selection.shows_args, &report->entries);
     } else {
         add_entry_row(&entry, report->table);
     }
@@ -273,7 +291,7 @@ static void print_segments(const struct log_report *report)
 {
     struct table *t =
         table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", report->cli->color);
-    for (size_t i = 0; i < report->found->segments_count; i++) {
+    for (size_t i = 0; i < report->summary->segments_count; i++) {
         struct inspected_segment segment;
         inspect_segment(report->inspection, i, &segment);
         table_cell(t, TABLE_PLAIN, "%s", segment.file);
@@ -295,35 +313,36 @@ static void print_segments(const struct log_report *report)
 
 static void print_header(const struct log_report *report)
 {
-    const struct inspected *f = report->found;
+    const struct inspected *summary = report->summary;
     char uuid[UUID_TEXT_BYTES];
-    uuid_format(f->identity.uuid, uuid);
-    printf("node      %s of cluster %s, storage %s\n", f->identity.node_name,
-           f->identity.cluster_name, uuid);
+    uuid_format(summary->identity.uuid, uuid);
+    printf("node      %s of cluster %s, storage %s\n", summary->identity.node_name,
+           summary->identity.cluster_name, uuid);
     if (report->pid > 0) {
         printf("in use    by process %ld; files may change while being read\n", report->pid);
     }
-    printf("term      %" PRIu64 ", ", f->term);
-    if (f->vote == 0) {
+    printf("term      %" PRIu64 ", ", summary->term);
+    if (summary->vote == 0) {
         printf("no vote cast\n");
-    } else if (f->vote == f->identity.node_id) {
+    } else if (summary->vote == summary->identity.node_id) {
         printf("voted for itself\n");
     } else {
-        printf("voted for the node with id %016" PRIx64 "\n", f->vote);
+        printf("voted for the node with id %016" PRIx64 "\n", summary->vote);
     }
-    if (f->first <= f->last.index) {
-        printf("log       entries %" PRIu64 " to %" PRIu64 "\n", f->first, f->last.index);
+    if (summary->first <= summary->last.index) {
+        printf("log       entries %" PRIu64 " to %" PRIu64 "\n", summary->first,
+               summary->last.index);
     } else {
-        printf("log       no entries after %" PRIu64 "\n", f->last.index);
+        printf("log       no entries after %" PRIu64 "\n", summary->last.index);
     }
 }
 
 static void print_verdict(const struct log_report *report)
 {
-    const struct inspected *f = report->found;
-    if (f->torn) {
-        printf("torn      the last write, at byte %" PRIu64 " of %s: %s\n", f->torn_offset,
-               f->torn_file,
+    const struct inspected *summary = report->summary;
+    if (summary->torn) {
+        printf("torn      the last write, at byte %" PRIu64 " of %s: %s\n", summary->torn_offset,
+               summary->torn_file,
                report->pid > 0
                    ? "the write may still be in progress"
                    : "it was never acknowledged and will be truncated at the next start");
@@ -338,8 +357,8 @@ static void print_verdict(const struct log_report *report)
 static void write_segments(const struct log_report *report, struct buffer *out)
 {
     write_text(out, "segments");
-    write_array(out, (uint32_t)report->found->segments_count);
-    for (size_t i = 0; i < report->found->segments_count; i++) {
+    write_array(out, (uint32_t)report->summary->segments_count);
+    for (size_t i = 0; i < report->summary->segments_count; i++) {
         struct inspected_segment segment;
         inspect_segment(report->inspection, i, &segment);
         struct open_map map = map_begin(out);
@@ -360,13 +379,13 @@ static void write_position(struct buffer *out, const char *key, struct store_pos
     write_u64_field(out, "term", at.term);
 }
 
-static void write_torn(const struct inspected *f, struct buffer *out)
+static void write_torn(const struct inspected *summary, struct buffer *out)
 {
     write_text(out, "torn");
-    if (f->torn) {
+    if (summary->torn) {
         write_map(out, 2);
-        write_text_field(out, "file", f->torn_file);
-        write_u64_field(out, "offset", f->torn_offset);
+        write_text_field(out, "file", summary->torn_file);
+        write_u64_field(out, "offset", summary->torn_offset);
     } else {
         write_nil(out);
     }
@@ -374,15 +393,15 @@ static void write_torn(const struct inspected *f, struct buffer *out)
 
 static int print_json(const struct log_report *report)
 {
-    const struct inspected *f = report->found;
+    const struct inspected *summary = report->summary;
     struct buffer out = {0};
     char uuid[UUID_TEXT_BYTES], vote[17];
-    uuid_format(f->identity.uuid, uuid);
-    snprintf(vote, sizeof vote, "%016" PRIx64, f->vote);
+    uuid_format(summary->identity.uuid, uuid);
+    snprintf(vote, sizeof vote, "%016" PRIx64, summary->vote);
     struct open_map map = map_begin(&out);
     write_text_field(&out, "verdict", verdict(report));
-    write_text_field(&out, "cluster", f->identity.cluster_name);
-    write_text_field(&out, "node", f->identity.node_name);
+    write_text_field(&out, "cluster", summary->identity.cluster_name);
+    write_text_field(&out, "node", summary->identity.node_name);
     write_text_field(&out, "storage", uuid);
     write_text(&out, "process");
     if (report->pid > 0) {
@@ -390,11 +409,11 @@ static int print_json(const struct log_report *report)
     } else {
         write_nil(&out);
     }
-    write_u64_field(&out, "term", f->term);
-    write_text_or_nil(&out, "vote", f->vote != 0 ? vote : NULL);
-    write_position(&out, "base", f->base);
-    write_position(&out, "last", f->last);
-    write_torn(f, &out);
+    write_u64_field(&out, "term", summary->term);
+    write_text_or_nil(&out, "vote", summary->vote != 0 ? vote : NULL);
+    write_position(&out, "base", summary->base);
+    write_position(&out, "last", summary->last);
+    write_torn(summary, &out);
     write_text_or_nil(&out, "corruption",
                       report->corrupt_count > 0 ? report->first_corruption : NULL);
     write_segments(report, &out);
@@ -412,24 +431,30 @@ static int print_json(const struct log_report *report)
     return exit_code;
 }
 
-/* ---- subcommand ------------------------------------------------------------------------------ */
+/* ---- log DIR --------------------------------------------------------------------------------- */
+
+/* For -o table, also prints everything that precedes the entries. Each snapshot prints its own line
+ * while it is examined, and the verdict depends on all of them. */
+static enum err examine_snapshots(struct log_report *report, struct errmsg *errmsg)
+{
+    if (report->cli->output != OUTPUT_TABLE) {
+        return inspect_snapshots(report->inspection, report->verify, on_snapshot, report, errmsg);
+    }
+    print_header(report);
+    enum err err =
+        inspect_snapshots(report->inspection, report->verify, on_snapshot, report, errmsg);
+    if (err == ERR_OK) {
+        print_verdict(report);
+    }
+    print_segments(report);
+    return err;
+}
 
 /* Examines the snapshots and the entries, prints the report, and returns the exit code. */
 static int print_report(struct log_report *report)
 {
     struct errmsg errmsg = {""};
-    bool table = report->cli->output == OUTPUT_TABLE;
-    if (table) {
-        print_header(report);
-    }
-    enum err err =
-        inspect_snapshots(report->inspection, report->verify, on_snapshot, report, &errmsg);
-    if (table && err == ERR_OK) {
-        print_verdict(report);
-    }
-    if (table) {
-        print_segments(report);
-    }
+    enum err err = examine_snapshots(report, &errmsg);
     if (err == ERR_OK && !report->verify && report->cli->output != OUTPUT_SIMPLE) {
         err = list_entries(report, &errmsg);
     }
@@ -461,9 +486,9 @@ static int inspect(struct cli *cli, const char *directory, struct selection sele
     err = inspect_open(posix_fs_port(fs), report.pid > 0, &report.inspection, &errmsg);
     int exit_code;
     if (err == ERR_OK) {
-        report.found = inspect_summary(report.inspection);
-        if (report.found->corruption != ERR_OK) {
-            record_corruption(&report, report.found->errmsg.text);
+        report.summary = inspect_summary(report.inspection);
+        if (report.summary->corruption != ERR_OK) {
+            record_corruption(&report, report.summary->errmsg.text);
         }
         exit_code = print_report(&report);
     } else {
@@ -479,10 +504,7 @@ static int inspect(struct cli *cli, const char *directory, struct selection sele
     return exit_code;
 }
 
-static bool parse_index(const char *text, uint64_t *out)
-{
-    return cli_parse_number(text, LISTED_INDEX_MAX, out);
-}
+/* ---- log skip -------------------------------------------------------------------------------- */
 
 static void print_skipped(const struct cli *cli, uint64_t index, struct bytes result)
 {
@@ -521,14 +543,16 @@ static int skip_entry(struct cli *cli, const char *text, bool force)
     return exit_code;
 }
 
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
 int cmd_log(struct cli *cli, int argc, char **argv)
 {
     const char *from = NULL, *to = NULL;
-    bool verify = false, force = false, has_args = false;
+    bool verify = false, force = false, shows_args = false;
     const struct flag flags[] = {
         {"from", 0, "INDEX", "first entry to list", &from, NULL},
         {"to", 0, "INDEX", "last entry to list", &to, NULL},
-        {"args", 0, NULL, "with -o json, list the arguments of commands", NULL, &has_args},
+        {"args", 0, NULL, "with -o json, list the arguments of commands", NULL, &shows_args},
         {"verify", 0, NULL, "also verify snapshots; do not list entries", NULL, &verify},
         {"force", 0, NULL, "skip even if a member's progress cannot be checked", NULL, &force},
     };
@@ -563,10 +587,10 @@ int cmd_log(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "usage: log DIR, or log skip INDEX [--force]%s",
                                skips ? "; for a directory with that name, use ./skip" : "");
     }
-    if (has_args && cli->output != OUTPUT_JSON) {
+    if (shows_args && cli->output != OUTPUT_JSON) {
         return cli_usage_error(cli, "--args requires -o json");
     }
-    struct selection selection = {.from = 0, .to = LISTED_INDEX_MAX, .has_args = has_args};
+    struct selection selection = {.from = 0, .to = LISTED_INDEX_MAX, .shows_args = shows_args};
     if (from != NULL && !parse_index(from, &selection.from)) {
         return cli_usage_error(cli, "invalid --from \"%s\": must be a log index", from);
     }

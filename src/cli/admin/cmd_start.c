@@ -48,7 +48,7 @@ struct start {
     bool manual_restart;
     struct daemon_test test;
 
-    struct first_start first;
+    struct first_start first_start;
     struct config config;
     struct clock_port clock;
     struct log log;
@@ -122,7 +122,7 @@ static enum err load_settings(struct start *s, struct errmsg *errmsg)
 /* Fills in the node and cluster names, validates the configuration and derives its addresses. */
 static enum err complete_settings(struct start *s, struct addresses *out, struct errmsg *errmsg)
 {
-    enum err e = node_config_load_names(&s->config, s->first.is_joining, errmsg);
+    enum err e = node_config_load_names(&s->config, s->first_start.is_joining, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -152,7 +152,7 @@ static enum err read_config_and_credentials(struct start *s, struct errmsg *errm
     if (e != ERR_OK) {
         return e;
     }
-    e = first_start_load(&s->config, clock_wall_ms(&s->clock), &s->first, errmsg);
+    e = first_start_load(&s->config, clock_wall_ms(&s->clock), &s->first_start, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -160,7 +160,7 @@ static enum err read_config_and_credentials(struct start *s, struct errmsg *errm
     if (e != ERR_OK) {
         return e;
     }
-    return first_start_check(&s->first, &s->config, &addresses, errmsg);
+    return first_start_check(&s->first_start, &s->config, &addresses, errmsg);
 }
 
 /* Rereads the configuration for a reload. Runs on the event loop, so it rejects pipes and other
@@ -251,11 +251,11 @@ static int run_node(void *ctx, const struct guardian_host *host)
     log_writer_start(&s->log, STDERR_FILENO);
     refresh_apps(s);
     const struct daemon_source source = {.ctx = s, .read = reread_config};
-    const struct daemon_bootstrap bootstrap = {.secret = s->first.secret,
-                                               .until_ms = s->first.until_ms};
-    int status = daemon_run(&s->config, &source, &bootstrap, &s->test, &s->log, host);
+    const struct daemon_bootstrap bootstrap = {.secret = s->first_start.secret,
+                                               .until_ms = s->first_start.until_ms};
+    int exit_code = daemon_run(&s->config, &source, &bootstrap, &s->test, &s->log, host);
     log_writer_finish(&s->log);
-    return status;
+    return exit_code;
 }
 
 /* Runs the node without a guardian, for debuggers and sanitizers. Peers then detect a crash only by
@@ -270,10 +270,10 @@ static int run_unguarded(struct start *s)
         return cli_fail(s->cli, ERR_IO, errmsg.text, NULL);
     }
     page_prepare(host.page, incarnation);
-    int status = run_node(s, &host);
+    int exit_code = run_node(s, &host);
     page_unmap(host.page);
     close(host.wake_fd);
-    return status;
+    return exit_code;
 }
 
 static int run_guarded(struct start *s)
@@ -288,9 +288,9 @@ static int run_guarded(struct start *s)
         .ctx = s,
     };
     malloc_trim(0); /* Release the memory used to parse the configuration. */
-    int status = guardian_run(&options);
+    int exit_code = guardian_run(&options);
     log_writer_finish(&s->log);
-    return status;
+    return exit_code;
 }
 
 /* ---- startup --------------------------------------------------------------------------------- */
@@ -329,7 +329,7 @@ static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
     struct errmsg conflict = {""};
-    if (first_start_find_address_conflict(&s->first, &s->config, &conflict)) {
+    if (first_start_find_address_conflict(&s->first_start, &s->config, &conflict)) {
         buffer_add_format(&notes, "  warning: %s\n", conflict.text);
     }
     int exit_code = check_apps(s->cli, s->config_path, &s->config, false, &notes);
@@ -358,7 +358,8 @@ static void exit_on_signal(int number)
 /* Joins the cluster on first start, then rereads the configuration to get the assigned name. */
 static enum err join_cluster(struct start *s, struct errmsg *errmsg)
 {
-    const struct provision_token token = {.text = s->first.join_token, .name = s->first.join_name};
+    const struct provision_token token = {.text = s->first_start.join_token,
+                                          .name = s->first_start.join_name};
     /* Joining can wait indefinitely, and a container's PID 1 ignores signals that it does not handle. */
     signal(SIGTERM, exit_on_signal);
     signal(SIGINT, exit_on_signal);
@@ -379,7 +380,7 @@ static enum err prepare_node(struct start *s, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    if (s->first.is_joining) {
+    if (s->first_start.is_joining) {
         e = join_cluster(s, errmsg);
         if (e != ERR_OK) {
             return e;
@@ -418,7 +419,7 @@ static int start(struct start *s)
     }
     open_log(s);
     struct errmsg conflict = {""};
-    if (first_start_find_address_conflict(&s->first, &s->config, &conflict)) {
+    if (first_start_find_address_conflict(&s->first_start, &s->config, &conflict)) {
         log_warn(&s->log, "contradictory peer addresses", log_text("err", conflict.text));
     }
     if (prepare_node(s, &errmsg) != ERR_OK) {
@@ -428,6 +429,39 @@ static int start(struct start *s)
         return EXIT_ERROR;
     }
     return s->no_guardian ? run_unguarded(s) : run_guarded(s);
+}
+
+/* Without -c, selects the installed configuration and changes to its directory, against which
+ * relative paths are then resolved. Returns the exit code. */
+static int select_config_path(struct start *s)
+{
+    if (s->config_path == NULL && access(PATHS_CONFIG, F_OK) != 0) {
+        return cli_usage_error(
+            s->cli, "cannot find the configuration file " PATHS_CONFIG
+                    "; create it with moonkeeper init (new cluster) or moonkeeper join (existing "
+                    "cluster), specify another with -c FILE, or try moonkeeper dev");
+    }
+    s->is_installed = s->config_path == NULL;
+    if (s->is_installed) {
+        if (chdir(PATHS_DIR) != 0) {
+            return cli_fail(s->cli, ERR_IO, "cannot read " PATHS_DIR, "Run the command as root");
+        }
+        s->config_path = PATHS_CONFIG;
+    }
+    return EXIT_OK;
+}
+
+static int parse_test_flags(struct start *s)
+{
+    struct errmsg errmsg = {""};
+    if (s->dial != NULL && dial_map_parse(s->dial, &s->test.dial, &errmsg) != ERR_OK) {
+        return cli_usage_error(s->cli, "--test-dial: %s", errmsg.text);
+    }
+    s->test.has_http = s->http_override != NULL;
+    if (s->test.has_http && address_parse(s->http_override, 0, &s->test.http, &errmsg) != ERR_OK) {
+        return cli_usage_error(s->cli, "--test-http: %s", errmsg.text);
+    }
+    return EXIT_OK;
 }
 
 int cmd_start(struct cli *cli, int argc, char **argv)
@@ -484,29 +518,16 @@ int cmd_start(struct cli *cli, int argc, char **argv)
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (s.config_path == NULL && access(PATHS_CONFIG, F_OK) != 0) {
-        return cli_usage_error(
-            cli, "cannot find the configuration file " PATHS_CONFIG
-                 "; create it with moonkeeper init (new cluster) or moonkeeper join (existing "
-                 "cluster), specify another with -c FILE, or try moonkeeper dev");
+    exit_code = select_config_path(&s);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
     }
-    s.is_installed = s.config_path == NULL;
-    if (s.is_installed) {
-        if (chdir(PATHS_DIR) != 0) {
-            return cli_fail(cli, ERR_IO, "cannot read " PATHS_DIR, "Run the command as root");
-        }
-        s.config_path = PATHS_CONFIG;
+    exit_code = parse_test_flags(&s);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
     }
-    struct errmsg errmsg = {""};
-    if (s.dial != NULL && dial_map_parse(s.dial, &s.test.dial, &errmsg) != ERR_OK) {
-        return cli_usage_error(cli, "--test-dial: %s", errmsg.text);
-    }
-    s.test.has_http = s.http_override != NULL;
-    if (s.test.has_http && address_parse(s.http_override, 0, &s.test.http, &errmsg) != ERR_OK) {
-        return cli_usage_error(cli, "--test-http: %s", errmsg.text);
-    }
-    int status = start(&s);
-    first_start_close(&s.first);
+    exit_code = start(&s);
+    first_start_close(&s.first_start);
     config_close(&s.config);
-    return status;
+    return exit_code;
 }
