@@ -1,7 +1,6 @@
 #include "cli/dev/local_cluster.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <limits.h>
 #include <poll.h>
 #include <signal.h>
@@ -9,7 +8,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
-#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -19,11 +17,10 @@
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
 #include "cli/client/retry.h"
-#include "cli/dev/app_settings.h"
+#include "cli/dev/local_cluster_internal.h"
 #include "daemon/addresses.h"
 #include "os/loop.h"
 #include "os/process/child.h"
-#include "scenario/lua_text.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -36,48 +33,6 @@ enum {
 
 /* The positions of a node's listeners among its LOCAL_PORTS_PER_NODE ports. */
 enum { CLIENT_PORT_OFFSET, PEER_PORT_OFFSET, HTTP_PORT_OFFSET };
-
-struct local_node {
-    char id[16];
-    char client[ADDRESS_TEXT_MAX], peer[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
-    char endpoint[ADDRESS_TEXT_MAX]; /* client address or socket that requires no token */
-    char *config_path;
-    struct local_cluster *cluster;
-    struct child *guardian; /* NULL if not running */
-    bool has_exited;        /* exit not yet reported */
-    int status;             /* wait(2) status of that exit */
-};
-
-/* A buffered output line. Each batch is sorted by timestamp because the nodes write to separate
- * pipes. */
-struct output_line {
-    unsigned node;
-    char *text;
-};
-
-struct local_cluster {
-    struct local_options options;
-    struct loop *loop;
-    char program[PATH_MAX]; /* path of this executable */
-    struct output_line *lines;
-    size_t lines_count, lines_capacity;
-    char data_dir[PATH_MAX - 64]; /* leaves room to append the names of a node's files */
-    bool temporary;               /* data_dir is deleted on close */
-    bool stopping;
-    bool output_lost; /* stdout has no reader */
-    char input[256];  /* partial stdin line */
-    size_t input_size;
-    /* While stopping, the leader that has not been sent SIGTERM yet, or else the node count. */
-    unsigned last_to_stop;
-    struct local_node nodes[LOCAL_NODES_MAX];
-    /* Progress in obtaining the token of a published cluster; see maybe_issue_token(). */
-    struct {
-        bool is_needed;
-        enum token_step { TOKEN_REMOVE_USER, TOKEN_ADD_USER } step; /* running, or next to run */
-        struct child *command; /* `users remove` or `users add`; NULL if neither is running */
-        uint64_t retry_at_us;
-    } token;
-};
 
 /* ---- flags ---------------------------------------------------------------------------------- */
 
@@ -99,104 +54,7 @@ bool local_cluster_parse_port(const char *text, unsigned *out)
     return parse_number(text, LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX, out);
 }
 
-/* ---- configurations ------------------------------------------------------------------------- */
-
-/* Appends text as a Lua string literal. */
-static void add_quoted(struct buffer *out, const char *text)
-{
-    buffer_add_u8(out, '"');
-    for (; *text != 0; text++) {
-        if (*text == '"' || *text == '\\' || *text == '\n') {
-            buffer_add_u8(out, '\\');
-        }
-        buffer_add_u8(out, (uint8_t)*text);
-    }
-    buffer_add_u8(out, '"');
-}
-
-/* Sets every address, because a base configuration must not move the peer port off loopback. */
-static void add_addresses(const struct local_node *n, bool is_published, struct buffer *out)
-{
-    const char *host = is_published ? "0.0.0.0" : "127.0.0.1";
-    buffer_add_format(out, "  peer = \"%s\", client = \"%s%s\", http = \"%s%s\",\n", n->peer, host,
-                      strchr(n->client, ':'), host, strchr(n->http, ':'));
-    buffer_add_format(out, "  advertise = { peer = \"%s\", client = \"%s\", http = \"%s\" },\n",
-                      n->peer, n->client, n->http);
-    if (is_published) {
-        /* A browser would reject the generated certificate, so only TLS is turned off. */
-        buffer_add_format(out, "  insecure = true, tokens = true,\n");
-    }
-}
-
-static void add_apps(const struct local_options *o, struct buffer *out)
-{
-    for (unsigned i = 0; i < o->scripts_count; i++) {
-        buffer_add_format(out, "    { script = ");
-        add_quoted(out, o->scripts[i]);
-        if (o->names != NULL) {
-            buffer_add_format(out, ", name = ");
-            add_quoted(out, o->names[i]);
-        }
-        if (o->settings != NULL) {
-            struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
-            buffer_add_format(out, ", config = ");
-            lua_text_value(out, &settings);
-        }
-        buffer_add_format(out, " },\n");
-    }
-}
-
-/* Appends the Lua source of a node's configuration. If there is a base configuration, the node
- * loads this one as an overlay, whose settings take precedence. */
-static void add_config(const struct local_cluster *c, const struct local_node *n,
-                       struct buffer *out)
-{
-    const struct local_options *o = &c->options;
-    buffer_add_format(out,
-                      "-- Written by moonkeeper dev.\nreturn {\n  cluster = \"dev\", id = \"%s\","
-                      "\n  members = {\n",
-                      n->id);
-    for (unsigned i = 0; i < o->nodes; i++) {
-        buffer_add_format(out, "    { id = \"%s\", peer = \"%s\", client = \"%s\" },\n",
-                          c->nodes[i].id, c->nodes[i].peer, c->nodes[i].client);
-    }
-    buffer_add_format(out, "  },\n");
-    add_addresses(n, o->is_published, out);
-    buffer_add_format(out, "  data_dir = ");
-    char data[PATH_MAX];
-    snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
-    add_quoted(out, data);
-    buffer_add_format(out, ",\n  log = { format = \"json\"");
-    if (o->log_level != NULL) {
-        buffer_add_format(out, ", level = \"%s\"", o->log_level);
-    }
-    buffer_add_format(out, " },\n");
-    if (o->config == NULL) { /* Otherwise, the user's stop_ms would be overridden. */
-        buffer_add_format(out, "  stop_ms = 2000,\n");
-    }
-    buffer_add_format(out, "  apps = {\n");
-    add_apps(o, out);
-    buffer_add_format(out, "  },\n}\n");
-}
-
-static enum err write_config(const struct local_cluster *c, const struct local_node *n,
-                             struct errmsg *errmsg)
-{
-    struct buffer text = {0};
-    add_config(c, n, &text);
-    FILE *file = fopen(n->config_path, "we");
-    /* The settings of an app can contain secrets, because their references have been resolved. */
-    bool is_private = file != NULL && fchmod(fileno(file), S_IRUSR | S_IWUSR) == 0;
-    bool written = is_private && fwrite(text.data, 1, text.size, file) == text.size;
-    if (file != NULL && fclose(file) != 0) {
-        written = false;
-    }
-    buffer_close(&text);
-    if (!written) {
-        return err_format(errmsg, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
-    }
-    return ERR_OK;
-}
+/* ---- opening and closing --------------------------------------------------------------------- */
 
 static enum err make_data_dir(struct local_cluster *c, struct errmsg *errmsg)
 {
@@ -252,7 +110,7 @@ static enum err set_endpoint(const struct local_cluster *c, struct local_node *n
     }
     char data[PATH_MAX];
     struct address local;
-    snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
+    local_node_data_dir(c, n, data);
     enum err e = paths_make_directory(data, NULL, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -267,7 +125,7 @@ static enum err set_endpoint(const struct local_cluster *c, struct local_node *n
 
 static enum err set_up_node(struct local_cluster *c, unsigned node, struct errmsg *errmsg)
 {
-    enum err e = write_config(c, &c->nodes[node], errmsg);
+    enum err e = local_node_write_config(c, &c->nodes[node], errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -354,7 +212,8 @@ void local_cluster_close(struct local_cluster *c)
 
 /* ---- processes ------------------------------------------------------------------------------ */
 
-static void on_line(void *ctx, const char *text)
+/* Buffers a line of output until flush_lines(). */
+static void queue_line(void *ctx, const char *text)
 {
     struct local_node *n = ctx;
     struct local_cluster *c = n->cluster;
@@ -380,8 +239,16 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
                                     "--overlay", n->config_path, NULL};
     const char *const *argv = c->options.config != NULL ? overlaid : plain;
     const struct child_options options = {
-        .argv = argv, .ctx = n, .on_line = on_line, .on_exit = on_child_exit};
+        .argv = argv, .ctx = n, .on_line = queue_line, .on_exit = on_child_exit};
     return child_start(c->loop, &options, &n->guardian, errmsg);
+}
+
+/* Does nothing if the lookup of the node's process has found none. */
+static void signal_node(pid_t node_pid, int number)
+{
+    if (node_pid > 1) {
+        kill(node_pid, number);
+    }
 }
 
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool with_guardian)
@@ -395,24 +262,20 @@ void local_cluster_kill(struct local_cluster *c, unsigned node, bool with_guardi
     if (with_guardian) {
         kill(child_pid(n->guardian), SIGKILL);
     }
-    if (node_pid > 1) {
-        kill(node_pid, SIGKILL);
-    }
+    signal_node(node_pid, SIGKILL);
 }
 
 void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused)
 {
     const struct child *guardian = c->nodes[node].guardian;
     pid_t node_pid = guardian != NULL ? process_first_child(child_pid(guardian)) : 0;
-    if (node_pid > 1) {
-        kill(node_pid, is_paused ? SIGSTOP : SIGCONT);
-    }
+    signal_node(node_pid, is_paused ? SIGSTOP : SIGCONT);
 }
 
 enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg)
 {
     for (unsigned i = 0; i < c->options.nodes; i++) {
-        enum err e = write_config(c, &c->nodes[i], errmsg);
+        enum err e = local_node_write_config(c, &c->nodes[i], errmsg);
         if (e != ERR_OK) {
             return e;
         }
@@ -428,12 +291,14 @@ void local_cluster_erase(struct local_cluster *c)
     ASSERT(local_cluster_running(c) == 0);
     for (unsigned i = 0; i < c->options.nodes; i++) {
         char data[PATH_MAX];
-        snprintf(data, sizeof data, "%s/%s", c->data_dir, c->nodes[i].id);
+        local_node_data_dir(c, &c->nodes[i], data);
         paths_remove_tree(data);
     }
     c->stopping = false;
     c->token.is_needed = c->options.is_published;
 }
+
+/* ---- requests -------------------------------------------------------------------------------- */
 
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers)
 {
@@ -472,19 +337,18 @@ bool local_cluster_write(const struct local_cluster *c, unsigned node, const cha
     write_text(&params, "kv");
     write_text(&params, "set");
     write_map(&params, 2);
-    write_text(&params, "key");
-    write_text(&params, key);
-    write_text(&params, "value");
-    write_u64(&params, value);
+    write_text_field(&params, "key", key);
+    write_u64_field(&params, "value", value);
     write_map(&params, 1);
-    write_text(&params, "timeout_ms");
-    write_u64(&params, timeout_us / 1000);
+    write_u64_field(&params, "timeout_ms", timeout_us / 1000);
     bool done = client_call(NULL, c->nodes[node].endpoint, "propose", buffer_bytes(&params),
                             timeout_us, &result, &errmsg) == ERR_OK;
     buffer_close(&params);
     buffer_close(&result);
     return done;
 }
+
+/* ---- shutdown -------------------------------------------------------------------------------- */
 
 static void send_sigterm(const struct local_node *n)
 {
@@ -503,9 +367,10 @@ void local_cluster_stop(struct local_cluster *c)
         /* A paused node could neither report its role nor handle SIGTERM. */
         local_cluster_pause(c, i, false);
     }
-    c->last_to_stop = local_cluster_leader(c, &followers);
+    const unsigned leader = local_cluster_leader(c, &followers);
+    c->last_to_stop = leader < c->options.nodes ? &c->nodes[leader] : NULL;
     for (unsigned i = 0; i < c->options.nodes; i++) {
-        if (i != c->last_to_stop) {
+        if (i != leader) {
             send_sigterm(&c->nodes[i]);
         }
     }
@@ -514,16 +379,16 @@ void local_cluster_stop(struct local_cluster *c)
 /* Stops the leader once all other nodes have exited. */
 static void maybe_stop_leader(struct local_cluster *c)
 {
-    if (!c->stopping || c->last_to_stop >= c->options.nodes) {
+    if (!c->stopping || c->last_to_stop == NULL) {
         return;
     }
     unsigned others_running = local_cluster_running(c);
-    if (local_cluster_is_running(c, c->last_to_stop)) {
+    if (c->last_to_stop->guardian != NULL) {
         others_running--;
     }
     if (others_running == 0) {
-        send_sigterm(&c->nodes[c->last_to_stop]);
-        c->last_to_stop = c->options.nodes;
+        send_sigterm(c->last_to_stop);
+        c->last_to_stop = NULL;
     }
 }
 
@@ -539,7 +404,7 @@ static void on_token_line(void *ctx, const char *text)
         c->token.is_needed = false;
         c->options.on_token(c->options.ctx, text);
     } else {
-        on_line(n, text);
+        queue_line(n, text);
     }
 }
 
@@ -566,16 +431,16 @@ static void maybe_issue_token(struct local_cluster *c)
         return;
     }
     struct local_node *n = &c->nodes[leader];
-    const bool is_adding = c->token.step == TOKEN_ADD_USER;
-    const char *action = is_adding ? "add" : "remove";
-    const char *flag = is_adding ? "--admin" : NULL; /* NULL ends argv one element earlier. */
-    const char *const argv[] = {c->program, "users", action,      "dev", "-o",
-                                "simple",   "-e",    n->endpoint, flag,  NULL};
+    const char *const remove_user[] = {c->program, "users", "remove",    "dev", "-o",
+                                       "simple",   "-e",    n->endpoint, NULL};
+    const char *const add_user[] = {c->program, "users", "add",       "dev",     "-o",
+                                    "simple",   "-e",    n->endpoint, "--admin", NULL};
+    const char *const *argv = c->token.step == TOKEN_ADD_USER ? add_user : remove_user;
     const struct child_options options = {
         .argv = argv, .ctx = n, .on_line = on_token_line, .on_exit = on_token_exit};
     struct errmsg errmsg = {""};
     if (child_start(c->loop, &options, &c->token.command, &errmsg) != ERR_OK) {
-        on_line(n, errmsg.text);
+        queue_line(n, errmsg.text);
     }
 }
 
@@ -591,9 +456,8 @@ static bool is_later(const struct output_line *a, const struct output_line *b)
            strncmp(a->text + START, b->text + START, STAMP) > 0;
 }
 
-/* Sorts and dispatches the buffered lines. Insertion sort is stable and suits nearly sorted
- * input. */
-static void flush_lines(struct local_cluster *c)
+/* Insertion sort is stable and suits nearly sorted input. */
+static void sort_lines(struct local_cluster *c)
 {
     for (size_t i = 1; i < c->lines_count; i++) {
         struct output_line moving = c->lines[i];
@@ -603,6 +467,11 @@ static void flush_lines(struct local_cluster *c)
         }
         c->lines[at] = moving;
     }
+}
+
+static void flush_lines(struct local_cluster *c)
+{
+    sort_lines(c);
     for (size_t i = 0; i < c->lines_count; i++) {
         c->options.on_line(c->options.ctx, c->lines[i].node, c->lines[i].text);
         free(c->lines[i].text);
