@@ -56,8 +56,10 @@ static void add_unchecked_note(const struct config_app *app,
     }
 }
 
+/* ---- dry runs -------------------------------------------------------------------------------- */
+
 /* Copies value, unless it is NULL, into a text that is still empty. */
-static void set_default(char *text, size_t capacity, const char *value)
+static void copy_if_empty(char *text, size_t capacity, const char *value)
 {
     if (text[0] == 0 && value != NULL) {
         text_copy(text, capacity, value);
@@ -112,18 +114,22 @@ static void decode_view(struct bytes encoded, struct script_view *view)
     }
 }
 
-/* Runs the main chunk of an app, and prints any warnings. First fills the gaps in env with
- * placeholders, because a real node always has a name and an address, and is a member of its
- * cluster. */
-static enum err dry_run(const struct script_app *app, struct environment *env,
-                        struct script_check_result *out)
+/* Fills the gaps in env, because a real node always has a name and an address, and is a member of
+ * its cluster. */
+static void complete_environment(struct environment *env)
 {
-    set_default(env->id, sizeof env->id, "n1");
-    set_default(env->addr, sizeof env->addr, "127.0.0.1:7118");
-    set_default(env->cluster, sizeof env->cluster, "moonkeeper");
+    copy_if_empty(env->id, sizeof env->id, "n1");
+    copy_if_empty(env->addr, sizeof env->addr, "127.0.0.1:7118");
+    copy_if_empty(env->cluster, sizeof env->cluster, "moonkeeper");
     if (env->view.peers_count == 0) {
         add_voter(&env->view, &(struct config_member){.id = env->id, .peer = env->addr});
     }
+}
+
+/* Runs the main chunk of an app in a complete environment, and prints any warnings. */
+static enum err dry_run(const struct script_app *app, struct environment *env,
+                        struct script_check_result *out)
+{
     const struct clock_port clock = loop_clock();
     const struct script_check check = {
         .app = *app,
@@ -154,6 +160,7 @@ enum err check_app(const struct script_app *app, struct bytes environment,
     view_text(environment, "addr", env.addr, sizeof env.addr);
     view_text(environment, "cluster", env.cluster, sizeof env.cluster);
     decode_view(environment, &env.view);
+    complete_environment(&env);
     return dry_run(app, &env, out);
 }
 
@@ -202,18 +209,27 @@ int check_bundle(const struct cli *cli)
     return exit_code;
 }
 
+/* ---- configuration files --------------------------------------------------------------------- */
+
+static void init_environment(struct environment *env, const struct config *config)
+{
+    *env = (struct environment){.election_ms = config_election_ms(config),
+                                .stall_tolerance_ms = config->stall_tolerance_ms,
+                                .limits = config_script_limits(config)};
+    copy_if_empty(env->id, sizeof env->id, config->id);
+    copy_if_empty(env->addr, sizeof env->addr, config->address);
+    copy_if_empty(env->cluster, sizeof env->cluster, config->cluster);
+    for (uint32_t i = 0; i < config->members_count && i < SCRIPT_PEERS_MAX; i++) {
+        add_voter(&env->view, &config->members[i]);
+    }
+    complete_environment(env);
+}
+
 int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes)
 {
-    struct environment env = {.election_ms = config_election_ms(config),
-                              .stall_tolerance_ms = config->stall_tolerance_ms,
-                              .limits = config_script_limits(config)};
-    set_default(env.id, sizeof env.id, config->id);
-    set_default(env.addr, sizeof env.addr, config->address);
-    set_default(env.cluster, sizeof env.cluster, config->cluster);
-    for (uint32_t i = 0; i < config->members_count && i < SCRIPT_PEERS_MAX; i++) {
-        add_voter(&env.view, &config->members[i]);
-    }
+    struct environment env;
+    init_environment(&env, config);
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < config->apps_count; i++) {
         const struct config_app *app = &config->apps[i];
@@ -254,7 +270,7 @@ static enum err load_dev_config(const char *path, struct config *out, struct err
 }
 
 /* Fills in placeholders for settings that normally come from flags or the data directory. */
-static enum err fill_placeholders(struct config *c, struct errmsg *errmsg)
+static enum err complete_config(struct config *c, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     if (c->cluster == NULL) {
@@ -282,7 +298,7 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
     if (e != ERR_OK) {
         goto fail;
     }
-    e = fill_placeholders(&config, &errmsg);
+    e = complete_config(&config, &errmsg);
     if (e != ERR_OK) {
         goto fail;
     }
@@ -299,6 +315,8 @@ fail:
     config_close(&config);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
+
+/* ---- single scripts -------------------------------------------------------------------------- */
 
 /* Matches an uncaught "module not found" error from require. */
 static bool is_missing_module_error(const char *failure)

@@ -75,11 +75,12 @@ static enum err run_load(const struct bench *b, uint32_t connections, uint32_t d
         .keys = key_count(b),
     };
     enum err e = load_run(&options, out, errmsg);
-    if (e == ERR_OK && out->done == 0) {
-        e = err_format(errmsg, out->errors > 0 ? ERR_REJECTED : ERR_TIMEOUT,
-                       "no write succeeded%s%s", out->errors > 0 ? ": " : "", out->first_error);
+    if (e != ERR_OK || out->done > 0) {
+        return e;
     }
-    return e;
+    const bool is_rejected = out->errors > 0;
+    return err_format(errmsg, is_rejected ? ERR_REJECTED : ERR_TIMEOUT, "no write succeeded%s%s",
+                      is_rejected ? ": " : "", out->first_error);
 }
 
 static enum err measure_load(struct bench *b, struct errmsg *errmsg)
@@ -267,26 +268,31 @@ static int print_json(const struct bench *b)
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
 
+/* The caller must close b->cluster, even on failure. */
+static enum err measure_temporary_cluster(struct bench *b, unsigned base_port, const char *data_dir,
+                                          struct errmsg *errmsg)
+{
+    print_progress(b, "starting three local nodes ...");
+    enum err e = open_cluster(b, base_port, data_dir, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = measure_load(b, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return measure_failover(b, errmsg);
+}
+
 static int run(struct bench *b, unsigned base_port, const char *data_dir)
 {
     struct errmsg errmsg = {""};
-    enum err e = ERR_OK;
-    bool is_temporary = b->cli->endpoints == NULL;
-    if (is_temporary) {
-        print_progress(b, "starting three local nodes ...");
-        e = open_cluster(b, base_port, data_dir, &errmsg);
+    enum err e;
+    if (b->cli->endpoints != NULL) {
+        e = measure_load(b, &errmsg);
+    } else {
+        e = measure_temporary_cluster(b, base_port, data_dir, &errmsg);
     }
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = measure_load(b, &errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    if (is_temporary) {
-        e = measure_failover(b, &errmsg);
-    }
-done:
     local_cluster_close(b->cluster);
     if (interrupt_count() > 0) {
         return cli_fail(b->cli, ERR_CANCELED, "interrupted", NULL);

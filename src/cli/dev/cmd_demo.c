@@ -296,8 +296,7 @@ static void run_command(struct demo *d, const char *const *args, int expected, c
     }
 }
 
-#define ARGS(...)                ((const char *const[]){__VA_ARGS__, NULL})
-#define COMMAND(d, failure, ...) run_command(d, ARGS(__VA_ARGS__), EXIT_OK, failure)
+#define ARGS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
 /* ---- demo steps ------------------------------------------------------------------------------ */
 
@@ -327,14 +326,15 @@ static void show_election(struct demo *d)
 static void show_deployment(struct demo *d)
 {
     print_heading(d, "deploying a script with three hooks and a leader-only job");
-    COMMAND(d, "the deployment failed", "apps", "deploy", "demo", "bundled:demo", "--trial", "1s");
+    run_command(d, ARGS("apps", "deploy", "demo", "bundled:demo", "--trial", "1s"), EXIT_OK,
+                "the deployment failed");
     pause_for_reader(d);
 }
 
 static void show_commit_hook(struct demo *d)
 {
     print_heading(d, "any node accepts a write, and the commit hook fires on every node");
-    COMMAND(d, "kv set failed", "kv", "set", "greeting", "hello");
+    run_command(d, ARGS("kv", "set", "greeting", "hello"), EXIT_OK, "kv set failed");
     pause_for_reader(d);
 }
 
@@ -460,7 +460,7 @@ static void show_rollback(struct demo *d)
     }
     run_command(d, ARGS("apps", "deploy", "demo", path), EXIT_ERROR,
                 "the broken version was not rolled back");
-    COMMAND(d, "apps history failed", "apps", "history", "demo");
+    run_command(d, ARGS("apps", "history", "demo"), EXIT_OK, "apps history failed");
     struct progress progress = wait_for_step(d, 0);
     if (!should_stop(d)) {
         print_result(d, "the cluster rolled back by itself, and %s completed step %" PRIu64,
@@ -472,8 +472,22 @@ static void show_rollback(struct demo *d)
 static void show_status(struct demo *d)
 {
     print_heading(d, "checking the health of the cluster");
-    COMMAND(d, "status command failed", "status");
+    run_command(d, ARGS("status"), EXIT_OK, "status command failed");
     pause_for_reader(d);
+}
+
+static void stop_nodes(struct demo *d)
+{
+    print_heading(d, "stopping all nodes");
+    d->stopping = true;
+    local_cluster_stop(d->cluster);
+    uint64_t deadline_us = now_us(d) + STEP_TIMEOUT_US;
+    while (local_cluster_running(d->cluster) > 0 && now_us(d) < deadline_us) {
+        local_cluster_pump(d->cluster, IDLE_PUMP_MS);
+    }
+    if (local_cluster_running(d->cluster) > 0) {
+        fail(d, "the nodes did not stop");
+    }
 }
 
 /* Shows all steps, keeps killing leaders until until_us, and stops the nodes. */
@@ -490,16 +504,34 @@ static void run_demo(struct demo *d, uint64_t until_us)
     for (unsigned round = 0; !should_stop(d) && now_us(d) < until_us; round++) {
         show_failover(d, round % 2 == 1);
     }
-    print_heading(d, "stopping all nodes");
-    d->stopping = true;
-    local_cluster_stop(d->cluster);
-    uint64_t deadline_us = now_us(d) + STEP_TIMEOUT_US;
-    while (local_cluster_running(d->cluster) > 0 && now_us(d) < deadline_us) {
-        local_cluster_pump(d->cluster, IDLE_PUMP_MS);
+    stop_nodes(d);
+}
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
+/* Skips the ports that another cluster uses. */
+static unsigned find_free_base_port(void)
+{
+    unsigned port = DEFAULT_CLIENT_PORT;
+    while (port < PORT_MAX && !local_cluster_ports_are_free(port, NODES)) {
+        port += PORTS_STEP;
     }
-    if (local_cluster_running(d->cluster) > 0) {
-        fail(d, "the nodes did not stop");
+    return port;
+}
+
+static int report_outcome(const struct demo *d)
+{
+    if (d->failure != NULL) {
+        return cli_fail(d->cli, ERR_IO, d->failure, "Run moonkeeper dev to investigate manually");
     }
+    if (!d->completed) {
+        printf("\n"
+               "Interrupted; the remaining steps were skipped.\n");
+        return EXIT_ERROR;
+    }
+    printf("\n"
+           "Demo completed successfully. Next: moonkeeper dev my_script.lua\n");
+    return EXIT_OK;
 }
 
 int cmd_demo(struct cli *cli, int argc, char **argv)
@@ -535,9 +567,8 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "invalid --port \"%s\": must be between %d and %d", port,
                                LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX);
     }
-    while (port == NULL && base_port < PORT_MAX &&
-           !local_cluster_ports_are_free(base_port, NODES)) {
-        base_port += PORTS_STEP; /* Skip ports used by another cluster. */
+    if (port == NULL) {
+        base_port = find_free_base_port();
     }
     struct demo d = {.cli = cli, .clock = loop_clock()};
     const struct local_options options = {
@@ -558,15 +589,5 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
     }
     run_demo(&d, until_us);
     local_cluster_close(d.cluster);
-    if (d.failure != NULL) {
-        return cli_fail(cli, ERR_IO, d.failure, "Run moonkeeper dev to investigate manually");
-    }
-    if (!d.completed) {
-        printf("\n"
-               "Interrupted; the remaining steps were skipped.\n");
-        return EXIT_ERROR;
-    }
-    printf("\n"
-           "Demo completed successfully. Next: moonkeeper dev my_script.lua\n");
-    return EXIT_OK;
+    return report_outcome(&d);
 }

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "cli/client/retry.h"
 #include "cli/dev/app_settings.h"
 #include "cli/dev/check_apps.h"
@@ -40,6 +41,8 @@ struct dev {
     uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time, or 0 */
     bool is_down[LOCAL_NODES_MAX];           /* not restarted until the user types "start" */
 };
+
+/* ---- events of the cluster ------------------------------------------------------------------- */
 
 static void on_line(void *ctx, unsigned node, const char *text)
 {
@@ -97,6 +100,8 @@ static void on_token(void *ctx, const char *token)
             token);
 }
 
+/* ---- typed commands -------------------------------------------------------------------------- */
+
 static void start_node(struct dev *d, unsigned node)
 {
     struct errmsg errmsg = {""};
@@ -107,8 +112,10 @@ static void start_node(struct dev *d, unsigned node)
     }
 }
 
-/* Carries out "kill", "down" or "pause". An empty ID selects the leader. */
-static void begin_fault(struct dev *d, const char *command, const char *id)
+enum fault { FAULT_KILL, FAULT_DOWN, FAULT_PAUSE };
+
+/* An empty ID selects the leader. */
+static void begin_fault(struct dev *d, enum fault fault, const char *id)
 {
     struct local_cluster *c = d->cluster;
     unsigned followers;
@@ -119,10 +126,10 @@ static void begin_fault(struct dev *d, const char *command, const char *id)
         return;
     }
     id = local_cluster_id(c, node);
-    if (strcmp(command, "kill") == 0) {
+    if (fault == FAULT_KILL) {
         fprintf(stderr, "moonkeeper dev: sending SIGKILL to %s\n", id);
         local_cluster_kill(c, node, false);
-    } else if (strcmp(command, "down") == 0) {
+    } else if (fault == FAULT_DOWN) {
         fprintf(stderr, "moonkeeper dev: %s is down until you type \"start\"\n", id);
         d->is_down[node] = true;
         local_cluster_kill(c, node, true);
@@ -132,8 +139,8 @@ static void begin_fault(struct dev *d, const char *command, const char *id)
     }
 }
 
-/* Carries out "start" or "resume". An empty ID selects all nodes. */
-static void end_fault(struct dev *d, const char *command, const char *id)
+/* Resumes nodes after FAULT_PAUSE, or starts them after FAULT_DOWN. An empty ID selects all nodes. */
+static void end_fault(struct dev *d, enum fault fault, const char *id)
 {
     struct local_cluster *c = d->cluster;
     const unsigned named = local_cluster_find(c, id);
@@ -145,7 +152,7 @@ static void end_fault(struct dev *d, const char *command, const char *id)
         if (id[0] != 0 && node != named) {
             continue;
         }
-        if (strcmp(command, "resume") == 0) {
+        if (fault == FAULT_PAUSE) {
             local_cluster_pause(c, node, false);
         } else if (local_cluster_is_running(c, node)) {
             d->is_down[node] = false; /* If it is still exiting, on_node_exit() restarts it. */
@@ -163,11 +170,16 @@ static void on_input(void *ctx, const char *text)
     if (d->stopping || sscanf(text, "%15s %15s", command, id) < 1) {
         return;
     }
-    if (strcmp(command, "kill") == 0 || strcmp(command, "down") == 0 ||
-        strcmp(command, "pause") == 0) {
-        begin_fault(d, command, id);
-    } else if (strcmp(command, "start") == 0 || strcmp(command, "resume") == 0) {
-        end_fault(d, command, id);
+    if (strcmp(command, "kill") == 0) {
+        begin_fault(d, FAULT_KILL, id);
+    } else if (strcmp(command, "down") == 0) {
+        begin_fault(d, FAULT_DOWN, id);
+    } else if (strcmp(command, "pause") == 0) {
+        begin_fault(d, FAULT_PAUSE, id);
+    } else if (strcmp(command, "start") == 0) {
+        end_fault(d, FAULT_DOWN, id);
+    } else if (strcmp(command, "resume") == 0) {
+        end_fault(d, FAULT_PAUSE, id);
     } else if (strcmp(text, "reset") == 0) {
         d->should_reset = true;
     } else {
@@ -175,6 +187,8 @@ static void on_input(void *ctx, const char *text)
                         "optionally a node\n");
     }
 }
+
+/* ---- main loop ------------------------------------------------------------------------------- */
 
 static void restart_due_nodes(struct dev *d)
 {
@@ -209,7 +223,7 @@ static void print_banner(const struct dev *d, const struct local_options *o)
     }
     const char *client = local_cluster_client(c, 0);
     char flag[ADDRESS_TEXT_MAX + 8] = ""; /* The default endpoint needs no flag. */
-    if (strcmp(client, "127.0.0.1:7117") != 0) {
+    if (strcmp(client, CLIENT_DEFAULT_ENDPOINT) != 0) {
         snprintf(flag, sizeof flag, " -e %s", client);
     }
     printf("\n"
@@ -297,6 +311,8 @@ static void run(struct dev *d)
     }
     stop_nodes(d);
 }
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
 
 /* Validates the configuration file, ignoring its data_dir. */
 static int check_node_config(const struct cli *cli, const char *path)

@@ -26,7 +26,7 @@ struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *runs_text, *jobs_text, *timeout_scale_text, *format_name;
     const char *coverage_path, *report_path;
-    const char *filter, *filter_out; /* the last values, which may come from the environment */
+    const char *last_filter, *last_filter_out; /* These may come from the environment. */
     bool coverage, coverage_builtin;
     bool list, shows_output;
     bool shows_progress;      /* the terminal displays a progress line */
@@ -59,11 +59,11 @@ static void on_flag(void *ctx, const char *name, const char *value)
 /* Adds the filters that come from environment variables, which on_flag() does not receive. */
 static void add_environment_filters(struct test *t)
 {
-    if (t->filter != NULL && t->options.filter.count == 0) {
-        add_filter(&t->options.filter, t->filter);
+    if (t->last_filter != NULL && t->options.filter.count == 0) {
+        add_filter(&t->options.filter, t->last_filter);
     }
-    if (t->filter_out != NULL && t->options.filter_out.count == 0) {
-        add_filter(&t->options.filter_out, t->filter_out);
+    if (t->last_filter_out != NULL && t->options.filter_out.count == 0) {
+        add_filter(&t->options.filter_out, t->last_filter_out);
     }
 }
 
@@ -138,6 +138,32 @@ static int parse_coverage_flags(struct test *t)
         return cli_usage_error(t->cli, "--coverage works only in simulation; remove --real");
     }
     t->options.coverage = t->coverage_builtin ? LINE_COVERAGE_BUILTIN : LINE_COVERAGE_SCRIPTS;
+    return EXIT_OK;
+}
+
+/* Validates the flags, and derives t->options and t->style from them. Returns the exit code. */
+static int apply_flags(struct test *t)
+{
+    struct cli *cli = t->cli;
+    add_environment_filters(t);
+    if (parse_numeric_flags(t) != EXIT_OK || parse_format_flag(t) != EXIT_OK ||
+        parse_coverage_flags(t) != EXIT_OK) {
+        return EXIT_USAGE;
+    }
+    if (t->options.schedule != NULL && t->options.real) {
+        return cli_usage_error(cli, "--schedule works only in simulation; remove --real");
+    }
+    if (t->shows_output && t->format != FORMAT_TEXT) {
+        return cli_usage_error(cli, "--show-output cannot be combined with --format");
+    }
+    t->options.records = t->report_path != NULL;
+    t->options.tmp_dir = getenv("TMPDIR");
+    t->style = (struct report_style){.color = cli->color,
+                                     .real = t->options.real,
+                                     .timeout_scale = t->options.timeout_scale,
+                                     .hashes = t->options.trace != NULL,
+                                     .shows_output = t->shows_output,
+                                     .program = cli->program};
     return EXIT_OK;
 }
 
@@ -234,7 +260,7 @@ static bool all_need_other_mode(const struct suite *s)
 }
 
 /* Truncates an output file, so that a bad path is reported before the tests run. Accepts NULL. */
-static int begin_output(const struct test *t, const char *path)
+static int truncate_output(const struct test *t, const char *path)
 {
     if (path == NULL) {
         return EXIT_OK;
@@ -293,13 +319,13 @@ static int judge_results(const struct test *t, const struct suite *s)
     return EXIT_OK;
 }
 
-static int run(struct test *t, struct suite *s)
+static int run_suite(struct test *t, struct suite *s)
 {
     struct buffer text = {0};
     struct errmsg errmsg = {""};
-    if (begin_output(t, t->options.trace) != EXIT_OK ||
-        begin_output(t, t->coverage_path) != EXIT_OK ||
-        begin_output(t, t->report_path) != EXIT_OK) {
+    if (truncate_output(t, t->options.trace) != EXIT_OK ||
+        truncate_output(t, t->coverage_path) != EXIT_OK ||
+        truncate_output(t, t->report_path) != EXIT_OK) {
         return EXIT_USAGE;
     }
     if (t->format == FORMAT_TAP) {
@@ -354,11 +380,11 @@ static bool load_path(struct cli *cli, struct suite *s, const char *path)
 
 static int report_no_tests(const struct test *t, const char *path)
 {
-    if (t->options.filter.count > 1 || t->filter_out != NULL) {
+    if (t->options.filter.count > 1 || t->last_filter_out != NULL) {
         return cli_usage_error(t->cli, "no test passes the filters; see --list");
     }
-    if (t->filter != NULL) {
-        return cli_usage_error(t->cli, "no test has \"%s\" in its name", t->filter);
+    if (t->last_filter != NULL) {
+        return cli_usage_error(t->cli, "no test has \"%s\" in its name", t->last_filter);
     }
     return cli_usage_error(t->cli, "no tests found in %s", path);
 }
@@ -379,33 +405,16 @@ static int load_and_run(struct test *t, struct suite *s, int count, char **paths
         return EXIT_OK;
     }
     jobs_catch_interrupts();
-    int exit_code = run(t, s);
+    int exit_code = run_suite(t, s);
     jobs_release_interrupts();
     return exit_code;
 }
 
 static int run_command(struct test *t, int count, char **argv)
 {
-    struct cli *cli = t->cli;
-    add_environment_filters(t);
-    if (parse_numeric_flags(t) != EXIT_OK || parse_format_flag(t) != EXIT_OK ||
-        parse_coverage_flags(t) != EXIT_OK) {
+    if (apply_flags(t) != EXIT_OK) {
         return EXIT_USAGE;
     }
-    if (t->options.schedule != NULL && t->options.real) {
-        return cli_usage_error(cli, "--schedule works only in simulation; remove --real");
-    }
-    if (t->shows_output && t->format != FORMAT_TEXT) {
-        return cli_usage_error(cli, "--show-output cannot be combined with --format");
-    }
-    t->options.records = t->report_path != NULL;
-    t->options.tmp_dir = getenv("TMPDIR");
-    t->style = (struct report_style){.color = cli->color,
-                                     .real = t->options.real,
-                                     .timeout_scale = t->options.timeout_scale,
-                                     .hashes = t->options.trace != NULL,
-                                     .shows_output = t->shows_output,
-                                     .program = cli->program};
     struct suite suite = {0};
     int exit_code = load_and_run(t, &suite, count, argv);
     suite_close(&suite);
@@ -424,9 +433,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
          &t.options.schedule, NULL},
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
         {"filter", 'f', "TEXT", "run only tests whose name contains TEXT; can be repeated",
-         &t.filter, NULL},
+         &t.last_filter, NULL},
         {"filter-out", 0, "TEXT", "omit tests whose name contains TEXT; can be repeated",
-         &t.filter_out, NULL},
+         &t.last_filter_out, NULL},
         {"show-output", 0, NULL, "show what a passing test prints with its first seed", NULL,
          &t.shows_output},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
