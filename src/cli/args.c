@@ -1,6 +1,5 @@
 /* Command-line parsing. */
 #include <ctype.h>
-#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -11,9 +10,8 @@
 #include "cli/cli.h"
 #include "cli/client/credentials.h"
 #include "cli/help.h"
-#include "os/read_file.h"
 
-enum { FLAGS_MAX = 48, STDIN_BYTES_MAX = 64 << 20 };
+enum { FLAGS_MAX = 48 };
 
 /* Subcommand and global flags, with storage for the global flag values. */
 struct parser {
@@ -34,10 +32,10 @@ static void add_flags(struct parser *p, const struct flag *flags, size_t count)
     }
 }
 
-static void add_common_flags(struct parser *p)
+static void add_global_flags(struct parser *p)
 {
     struct cli *cli = p->cli;
-    const struct flag common[] = {
+    const struct flag global[] = {
         {"endpoints", 'e', "HOST:PORT,...", "node client addresses, tried in order",
          &cli->endpoints, NULL},
         {"keys", 0, "HASH,...", "use TLS and trust only these node key hashes", &p->keys, NULL},
@@ -51,8 +49,10 @@ static void add_common_flags(struct parser *p)
         {"color", 0, "WHEN", "auto (on a terminal), always or never", &p->color, NULL},
         {"help", 'h', NULL, "show this help", NULL, &p->help},
     };
-    add_flags(p, common, sizeof common / sizeof common[0]);
+    add_flags(p, global, sizeof global / sizeof global[0]);
 }
+
+/* ---- environment variables ------------------------------------------------------------------- */
 
 const char *cli_getenv(const char *key)
 {
@@ -115,70 +115,9 @@ static void read_environment(struct parser *p)
     }
 }
 
-/* Converts a number with an optional unit to milliseconds. Returns false on invalid input. */
-static bool scan_duration(const char *text, double *out_ms, bool *has_unit)
-{
-    static const struct {
-        const char *unit;
-        double ms;
-    } units[] = {{"", 1}, {"ms", 1}, {"s", 1000}, {"m", 60000}, {"h", 3600000}, {"d", 86400000}};
-    const double max_ms = 1e15; /* A double represents all integers up to here exactly. */
-    char *end;
-    double number = strtod(text, &end);
-    /* In a hexadecimal number, the unit d would count as a digit. */
-    if (!isdigit((unsigned char)*text) || strpbrk(text, "xX") != NULL) {
-        return false;
-    }
-    for (size_t i = 0; i < sizeof units / sizeof units[0]; i++) {
-        if (strcmp(end, units[i].unit) == 0 && number * units[i].ms < max_ms) {
-            *out_ms = number * units[i].ms;
-            *has_unit = *end != 0;
-            return true;
-        }
-    }
-    return false;
-}
+/* ---- flags ----------------------------------------------------------------------------------- */
 
-int cli_parse_duration(const struct cli *cli, const char *flag, const char *text, uint64_t *out_ms)
-{
-    double ms;
-    bool has_unit;
-    if (text == NULL) {
-        return EXIT_OK;
-    }
-    if (!scan_duration(text, &ms, &has_unit)) {
-        return cli_usage_error(
-            cli, "invalid --%s \"%s\": must be a duration such as 500ms, 30s, 10m, 2h or 7d", flag,
-            text);
-    }
-    if (!has_unit && ms > 0) {
-        /* A small number was probably meant as seconds, as for sleep and flock. */
-        if (ms < 1000) {
-            return cli_usage_error(cli, "invalid --%s \"%s\": add a unit, as in %ss or %sms", flag,
-                                   text, text, text);
-        }
-        fprintf(stderr, "warning: --%s %s has no unit and means milliseconds; write %sms\n", flag,
-                text, text);
-    }
-    *out_ms = (uint64_t)ms;
-    return EXIT_OK;
-}
-
-bool cli_parse_number(const char *text, uint64_t max, uint64_t *out)
-{
-    char *end;
-    errno = 0;
-    unsigned long long number = strtoull(text, &end, 10);
-    if (!isdigit((unsigned char)*text) || *end != 0 || errno != 0 || number > max) {
-        return false;
-    }
-    *out = number;
-    return true;
-}
-
-/* ---- parsing -------------------------------------------------------------------------------- */
-
-static int unknown_flag(const struct parser *p, const char *text, size_t size)
+static int report_unknown_flag(const struct parser *p, const char *text, size_t size)
 {
     const char *names[FLAGS_MAX];
     size_t names_count = 0;
@@ -260,7 +199,7 @@ static int parse_flag(struct parser *p, int argc, char **argv, int *at)
         size_t size = strcspn(name, "=");
         f = find_flag(p, name, size);
         if (f == NULL) {
-            return unknown_flag(p, name, size);
+            return report_unknown_flag(p, name, size);
         }
         value = name[size] == '=' ? name + size + 1 : NULL;
     } else {
@@ -277,6 +216,8 @@ static int parse_flag(struct parser *p, int argc, char **argv, int *at)
     return set_flag(p, f, value);
 }
 
+/* ---- global flags ---------------------------------------------------------------------------- */
+
 static int set_trusted_keys(struct cli *cli, const char *keys)
 {
     static struct tls_hashes trusted; /* lives until process exit */
@@ -289,17 +230,19 @@ static int set_trusted_keys(struct cli *cli, const char *keys)
     return EXIT_OK;
 }
 
+static void export_if_set(const char *name, const char *value)
+{
+    if (value != NULL) {
+        setenv(name, value, 1);
+    }
+}
+
 /* Exports the connection flags so that child processes of lock inherit them. */
 static void export_connection_flags(const struct parser *p)
 {
-    const char *const given[][2] = {{"MOONKEEPER_ENDPOINTS", p->cli->endpoints},
-                                    {"MOONKEEPER_KEYS", p->keys},
-                                    {"MOONKEEPER_TOKEN_FILE", p->token_file}};
-    for (size_t i = 0; i < sizeof given / sizeof *given; i++) {
-        if (given[i][1] != NULL) {
-            setenv(given[i][0], given[i][1], 1);
-        }
-    }
+    export_if_set("MOONKEEPER_ENDPOINTS", p->cli->endpoints);
+    export_if_set("MOONKEEPER_KEYS", p->keys);
+    export_if_set("MOONKEEPER_TOKEN_FILE", p->token_file);
 }
 
 static bool parse_output(const char *text, enum output *out)
@@ -315,7 +258,18 @@ static bool parse_output(const char *text, enum output *out)
     return false;
 }
 
-static int apply_common_flags(struct parser *p)
+/* Returns false if `when` is invalid. */
+static bool apply_color(struct cli *cli, const char *when)
+{
+    const bool is_always = strcmp(when, "always") == 0;
+    if (is_always || strcmp(when, "never") == 0) {
+        cli->color = cli->color_err = is_always;
+        return true;
+    }
+    return strcmp(when, "auto") == 0;
+}
+
+static int apply_global_flags(struct parser *p)
 {
     struct cli *cli = p->cli;
     if (p->output != NULL && !parse_output(p->output, &cli->output)) {
@@ -328,13 +282,9 @@ static int apply_common_flags(struct parser *p)
     if (cli_parse_duration(cli, "timeout", p->timeout, &cli->timeout_ms) != EXIT_OK) {
         return EXIT_USAGE;
     }
-    if (p->color != NULL && strcmp(p->color, "auto") != 0) {
-        bool always = strcmp(p->color, "always") == 0;
-        if (!always && strcmp(p->color, "never") != 0) {
-            return cli_usage_error(cli, "invalid --color \"%s\": must be auto, always or never",
-                                   p->color);
-        }
-        cli->color = cli->color_err = always;
+    if (p->color != NULL && !apply_color(cli, p->color)) {
+        return cli_usage_error(cli, "invalid --color \"%s\": must be auto, always or never",
+                               p->color);
     }
     export_connection_flags(p);
     int exit_code = p->keys != NULL ? set_trusted_keys(cli, p->keys) : EXIT_OK;
@@ -344,9 +294,9 @@ static int apply_common_flags(struct parser *p)
     return credentials_read_token(cli, p->token_file);
 }
 
-/* ---- positional arguments -------------------------------------------------------------------- */
+/* ---- subcommands and actions ----------------------------------------------------------------- */
 
-static const struct flag *find_common_flag(const struct parser *p, const char *text)
+static const struct flag *find_flag_in_word(const struct parser *p, const char *text)
 {
     return text[1] == '-' ? find_flag(p, text + 2, strcspn(text + 2, "="))
                           : find_short_flag(p, text[1]);
@@ -362,7 +312,7 @@ const char *cli_hoist_subcommand(int argc, char **argv)
 {
     struct cli unused = {0};
     struct parser p = {.cli = &unused};
-    add_common_flags(&p);
+    add_global_flags(&p);
     for (int i = 1; i < argc && strcmp(argv[i], "--") != 0; i++) {
         if (argv[i][0] != '-' || argv[i][1] == 0) {
             char *word = argv[i];
@@ -370,7 +320,7 @@ const char *cli_hoist_subcommand(int argc, char **argv)
             argv[1] = word;
             return word;
         }
-        const struct flag *f = find_common_flag(&p, argv[i]);
+        const struct flag *f = find_flag_in_word(&p, argv[i]);
         if (f == NULL) {
             return NULL; /* The next argument might be this flag's value. */
         }
@@ -411,16 +361,7 @@ int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage
     return -1;
 }
 
-int cli_read_argument(const struct cli *cli, const char *argument, struct buffer *out)
-{
-    if (strcmp(argument, "-") != 0) {
-        buffer_add_bytes(out, bytes_of_string(argument));
-        return EXIT_OK;
-    }
-    struct errmsg errmsg = {""};
-    enum err e = read_file_or_stdin("-", STDIN_BYTES_MAX, out, &errmsg);
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
-}
+/* ---- the whole command line ------------------------------------------------------------------ */
 
 static int report_argument_count(const struct parser *p, int count)
 {
@@ -485,7 +426,7 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
 {
     struct parser p = {.cli = cli, .usage = usage};
     add_flags(&p, usage->flags, usage->flags_count);
-    add_common_flags(&p);
+    add_global_flags(&p);
     read_environment(&p);
     int count = 0;
     *exit_code = parse_words(&p, argc, argv, &count);
@@ -496,7 +437,7 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
         show_help(&p);
         return -1;
     }
-    *exit_code = apply_common_flags(&p);
+    *exit_code = apply_global_flags(&p);
     if (*exit_code != EXIT_OK) {
         return -1;
     }

@@ -9,8 +9,6 @@
 #include "base/min.h"
 #include "cli/client/credentials.h"
 #include "cli/client/retry.h"
-#include "cli/output.h"
-#include "lua/json.h"
 #include "net/address.h"
 #include "net/rpc/client.h"
 #include "net/rpc/login.h"
@@ -27,10 +25,15 @@ enum {
     REPLY_GRACE_US = 500000,    /* extra time for the node's own timeout reply to arrive */
 };
 
+static bool is_socket_path(const char *endpoint)
+{
+    return endpoint[0] == '/';
+}
+
 enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg)
 {
-    return endpoint[0] == '/' ? address_from_path(endpoint, out, errmsg)
-                              : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
+    return is_socket_path(endpoint) ? address_from_path(endpoint, out, errmsg)
+                                    : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
 }
 
 /* Copies the node's message, if it sent one, to errmsg. Returns e. */
@@ -152,22 +155,22 @@ static enum err check_token_keys(const struct cli *cli, struct rpc_client *clien
     return e == ERR_OUTCOME_UNKNOWN ? ERR_UNREACHABLE : e;
 }
 
-enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
-                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
+static enum err connect_and_log_in(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
+                                   int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
 {
     struct address address;
-    bool is_local = endpoint[0] == '/';
     enum err e = client_parse_endpoint(endpoint, &address, errmsg);
     if (e != ERR_OK) {
-        goto done;
+        return e;
     }
     struct rpc_client_keys keys = {0};
-    if (cli != NULL && !is_local) {
+    if (cli != NULL && !is_socket_path(endpoint)) {
         keys = credentials_keys(cli, &address);
     }
     e = rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
-    if (e != ERR_OK || cli == NULL || cli->token == NULL) {
-        goto done;
+    const bool has_token = cli != NULL && cli->token != NULL;
+    if (e != ERR_OK || !has_token) {
+        return e;
     }
     e = log_in(*out, cli->token, timeout_us, errmsg);
     if (e == ERR_OK) {
@@ -177,7 +180,13 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
         rpc_client_close(*out);
         *out = NULL;
     }
-done:
+    return e;
+}
+
+enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
+                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
+{
+    enum err e = connect_and_log_in(cli, endpoint, timeout_us, cancel_fd, out, errmsg);
     /* TIMEOUT would tell the caller that its request may have run, but none has been sent. */
     return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
 }
@@ -366,56 +375,17 @@ int client_each_member(const struct cli *cli,
         if (credentials_is_local(cli) && strcmp(id, contacted_id) == 0) {
             member_cli.endpoints = credentials_endpoints(cli);
         }
-        int code = address[0] != 0 ? callback(ctx, &member_cli, id)
-                                   : cli_fail(&member_cli, ERR_UNREACHABLE,
-                                              "client address not known yet", "Start the node");
+        int code;
+        if (address[0] != 0) {
+            code = callback(ctx, &member_cli, id);
+        } else {
+            code = cli_fail(&member_cli, ERR_UNREACHABLE, "client address not known yet",
+                            "Start the node");
+        }
         if (exit_code == EXIT_OK) {
             exit_code = code;
         }
     }
     buffer_close(&status);
     return exit_code;
-}
-
-/* ---- output ---------------------------------------------------------------------------------- */
-
-int client_print(const struct cli *cli, struct bytes value)
-{
-    struct reader r = reader_of(value);
-    enum wire_type type = reader_peek(&r);
-    if (cli->output != OUTPUT_JSON && (type == WIRE_STR || type == WIRE_BIN)) {
-        struct bytes text = read_str_or_bin(&r, value.size);
-        output_data(stdout, text);
-        fputc('\n', stdout);
-        return EXIT_OK;
-    }
-    if (cli->output == OUTPUT_SIMPLE && view_is_nil(value)) {
-        return EXIT_OK;
-    }
-    struct buffer text = {0};
-    static const uint8_t nil = 0xc0; /* MessagePack nil, printed for an absent value */
-    const struct json_style style = {.indent = cli->output != OUTPUT_SIMPLE ? 2 : 0,
-                                     .lenient = true};
-    enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, &text, NULL);
-    if (e == ERR_OK) {
-        puts(buffer_text(&text));
-    }
-    buffer_close(&text);
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, "malformed reply from node", NULL);
-}
-
-void client_print_json_take(const struct cli *cli, struct open_map map)
-{
-    map_end(map);
-    if (cli->output == OUTPUT_JSON) {
-        client_print(cli, buffer_bytes(map.out));
-    }
-    buffer_close(map.out);
-}
-
-void client_print_changed(const struct cli *cli, bool changed)
-{
-    if (cli->output == OUTPUT_JSON) {
-        printf("{\"changed\": %s}\n", changed ? "true" : "false");
-    }
 }
