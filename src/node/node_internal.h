@@ -58,6 +58,7 @@
 #include "node/requests/sessions.h"
 #include "node/requests/shutdown.h"
 #include "node/requests/tenures.h"
+#include "node/requests/transfer.h"
 #include "node/requests/users.h"
 #include "script/script.h"
 #include "store/store.h"
