@@ -32,29 +32,34 @@ static struct entry make_entry(const struct pending *x, const struct entry *time
         .first_sent_ms = x->keyed ? x->first_sent_ms : 0,
         .cluster_time_ms = times->cluster_time_ms,
         .wall_ms = times->wall_ms,
-        .payload = bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size),
+        .payload = pending_payload(x),
     };
     memcpy(e.session, x->session, sizeof e.session);
     return e;
 }
 
 /* Adds the entry just encoded into n->bodies at offset start. */
-static void batch_add(struct node *n, size_t start)
+static void batch_add_encoded(struct node *n, size_t start)
 {
     struct batch *b = &n->proposals.batch;
     ARRAY_MAKE_ROOM(b->sizes_bytes, b->count, b->capacity, 64);
     b->sizes_bytes[b->count++] = (uint32_t)(n->bodies.size - start);
 }
 
-/* Adds a local or forwarded proposal. */
+static void batch_add_entry(struct node *n, const struct entry *e)
+{
+    size_t start = n->bodies.size;
+    entry_encode(e, &n->bodies);
+    batch_add_encoded(n, start);
+}
+
+/* Adds a local or forwarded proposal. Rewrites e->payload if its fence must be resolved. */
 static void batch_add_proposal(struct node *n, struct entry *e)
 {
     if (e->kind == ENTRY_COMMAND && entry_has_fence_key(e->payload)) {
         e->payload = tenures_resolve_fence(n, e->payload);
     }
-    size_t start = n->bodies.size;
-    entry_encode(e, &n->bodies);
-    batch_add(n, start);
+    batch_add_entry(n, e);
 }
 
 /* A batch is accepted atomically, so it must stay well below the core's limit on uncommitted
@@ -66,7 +71,7 @@ static bool is_batch_full(const struct node *n)
            n->bodies.size >= min_u64(limit, BATCH_BYTES_MAX);
 }
 
-static void batch_add_forwarder(struct batch *b, raft_id from)
+static void batch_record_sender(struct batch *b, raft_id from)
 {
     for (uint32_t i = 0; i < b->forwarders_count; i++) {
         if (b->forwarders[i] == from) {
@@ -86,6 +91,44 @@ static void batch_reset(struct node *n)
     buffer_clear(&n->bodies);
 }
 
+/* Adds as many forwarded commands as fit. */
+static void batch_add_forwarded(struct node *n, const struct entry *times)
+{
+    struct proposals *p = &n->proposals;
+    struct batch *b = &p->batch;
+    const struct forwarded *f;
+    STAILQ_FOREACH (f, &p->forwarded, link) {
+        if (is_batch_full(n)) {
+            break;
+        }
+        struct entry e;
+        enum err err = entry_decode(slice_bytes(f->body), &e);
+        ASSERT(err == ERR_OK); /* Validated on receipt. */
+        e.cluster_time_ms = times->cluster_time_ms;
+        e.wall_ms = times->wall_ms;
+        batch_add_proposal(n, &e);
+        b->forwarded_count++;
+        batch_record_sender(b, f->from);
+    }
+}
+
+/* Adds as many local commands as fit. */
+static void batch_add_queued(struct node *n, const struct entry *times)
+{
+    struct proposals *p = &n->proposals;
+    struct batch *b = &p->batch;
+    struct pending *x;
+    TAILQ_FOREACH (x, &p->queued, link) {
+        if (is_batch_full(n)) {
+            break;
+        }
+        record_first_send(x, times->cluster_time_ms);
+        struct entry e = make_entry(x, times);
+        batch_add_proposal(n, &e);
+        b->pending_count++;
+    }
+}
+
 /* Encodes the next batch into n->bodies. The installation of kv and the opening of the session come
  * first, because commands depend on them. The commands stay queued until batch_accepted(). */
 static void batch_build(struct node *n)
@@ -100,40 +143,17 @@ static void batch_build(struct node *n)
         struct entry e = times;
         e.kind = ENTRY_MACHINE;
         e.payload = bytes_of(n->options.kv_source, n->options.kv_source_size);
-        entry_encode(&e, &n->bodies);
-        batch_add(n, 0);
+        batch_add_entry(n, &e);
         b->has_machine = true;
     }
     if (local_session_needs_opening(n)) {
         size_t start = n->bodies.size;
         local_session_encode_opening(n, &times, &n->bodies);
-        batch_add(n, start);
+        batch_add_encoded(n, start);
         b->has_opening = true;
     }
-    const struct forwarded *f;
-    STAILQ_FOREACH (f, &p->forwarded, link) {
-        if (is_batch_full(n)) {
-            break;
-        }
-        struct entry e;
-        enum err err = entry_decode(slice_bytes(f->body), &e);
-        ASSERT(err == ERR_OK); /* Validated on receipt. */
-        e.cluster_time_ms = times.cluster_time_ms;
-        e.wall_ms = times.wall_ms;
-        batch_add_proposal(n, &e);
-        b->forwarded_count++;
-        batch_add_forwarder(b, f->from);
-    }
-    struct pending *x;
-    TAILQ_FOREACH (x, &p->queued, link) {
-        if (is_batch_full(n)) {
-            break;
-        }
-        record_first_send(x, times.cluster_time_ms);
-        struct entry e = make_entry(x, &times);
-        batch_add_proposal(n, &e);
-        b->pending_count++;
-    }
+    batch_add_forwarded(n, &times);
+    batch_add_queued(n, &times);
 }
 
 void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_index hi)
@@ -164,8 +184,7 @@ enum err batch_propose_entry(struct node *n, const struct entry *e,
     b->is_config = config != NULL;
     struct entry stamped = *e;
     node_stamp_entry(n, node_now(n), &stamped);
-    entry_encode(&stamped, &n->bodies);
-    batch_add(n, 0);
+    batch_add_entry(n, &stamped);
     struct raft_event event = {
         .type = RAFT_EVENT_PROPOSE,
         .now_us = node_now(n),

@@ -7,7 +7,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
@@ -24,8 +23,7 @@ enum {
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
     BATCH_DELAY_US = 1000000, /* Time that a batchable command may wait for others. */
-    NEW_LOG_ENTRIES_MAX = 2,  /* The initial membership and the first leader's no-op. */
-    ABANDONED_US = 5000000,   /* See expire_command(). */
+    ABANDONED_US = 5000000,   /* Time that a sent command stays in its window after a timeout. */
 };
 
 /* Returns the initial retransmission timeout, which covers a round trip, two disk writes and an
@@ -110,7 +108,17 @@ static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
 
 static size_t get_payload_size(const struct proposal *q)
 {
-    return q->payload[0].size + q->payload[1].size + q->payload[2].size;
+    size_t size = 0;
+    for (int i = 0; i < PAYLOAD_PARTS; i++) {
+        size += q->payload[i].size;
+    }
+    return size;
+}
+
+/* Returns the size that pending.content will have. */
+static size_t get_content_size(const struct proposal *q)
+{
+    return q->machine.size + get_payload_size(q);
 }
 
 /* A larger command cannot be a valid renewal, and must not get around the limits on bytes. */
@@ -137,12 +145,12 @@ static bool has_capacity(const struct node *n, const struct proposal *q)
         return p->renewals_count < n->options.pending_max * (q->user == NULL ? 2 : 1);
     }
     return p->count - p->renewals_count < n->options.pending_max &&
-           p->bytes + q->machine.size + get_payload_size(q) <= PENDING_BYTES_MAX;
+           p->bytes + get_content_size(q) <= PENDING_BYTES_MAX;
 }
 
 /* Charges the command to its user. Returns false if the user is at a limit. Each command has a
  * minimum weight, so a single pool limits both the number of commands and their total size. */
-static bool charge(struct node *n, const struct proposal *q, share_id user, struct pending *x)
+static bool charge_user(struct node *n, const struct proposal *q, share_id user, struct pending *x)
 {
     struct proposals *p = &n->proposals;
     x->charge.account = q->account;
@@ -150,7 +158,7 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, stru
         return true;
     }
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
-    uint64_t size = q->machine.size + get_payload_size(q);
+    uint64_t size = get_content_size(q);
     if (!budget_admits(q->account, size)) {
         return false;
     }
@@ -190,7 +198,7 @@ static uint8_t *put_bytes(uint8_t *at, struct bytes part)
 
 static void copy_content(struct pending *x, const struct proposal *q)
 {
-    struct blob *content = blob_new(q->machine.size + get_payload_size(q));
+    struct blob *content = blob_new(get_content_size(q));
     uint8_t *at = put_bytes(content->data, q->machine);
     for (int i = 0; i < PAYLOAD_PARTS; i++) {
         at = put_bytes(at, q->payload[i]);
@@ -267,6 +275,18 @@ static void track_call(struct node *n, const struct proposal *q, struct pending 
     wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
 }
 
+/* Returns the instructions that the command counts toward the cost limit. The window of exempt
+ * callers is never full, so the cost limit restrains them instead. It does not apply to kv, because
+ * the bundled scripts depend on kv, and an administrator's expensive commands would get theirs
+ * rejected too. */
+static uint64_t estimate_limited_cost(struct proposals *p, const struct proposal *q, share_id user)
+{
+    if (user != SHARE_EXEMPT || bytes_is(q->machine, "kv")) {
+        return 0;
+    }
+    return send_windows_estimate(&p->windows, q->request);
+}
+
 void proposals_add(struct node *n, const struct proposal *q)
 {
     struct proposals *p = &n->proposals;
@@ -277,12 +297,7 @@ void proposals_add(struct node *n, const struct proposal *q)
         return;
     }
     const share_id user = get_share_id(q);
-    /* The window of exempt callers is never full, so the cost limit restrains them instead. It does
-     * not apply to kv, because the bundled scripts depend on kv, and an administrator's expensive
-     * commands would get theirs rejected too. */
-    const bool has_cost_limit = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv");
-    const uint64_t instructions =
-        has_cost_limit ? send_windows_estimate(&p->windows, q->request) : 0;
+    const uint64_t instructions = estimate_limited_cost(p, q, user);
     if (exceeds_cost_limit(n, instructions)) {
         reject_proposal(
             n, q, ERR_BUSY,
@@ -291,7 +306,7 @@ void proposals_add(struct node *n, const struct proposal *q)
     }
     struct pending *x = pending_new(q);
     x->instructions = instructions;
-    if (!charge(n, q, user, x)) {
+    if (!charge_user(n, q, user, x)) {
         reject_proposal(n, q, ERR_BUSY,
                         q->user != NULL ? SHARE_EXCEEDED("pending commands")
                                         : APP_SHARE_EXCEEDED("pending commands"));
@@ -383,6 +398,16 @@ static void on_session_opened(struct node *n, const struct entry *e, enum err er
     }
 }
 
+/* Moves the commands to the front of the queue. The entry that opens the session may have been lost
+ * with them, so it no longer counts as sent either. */
+static void queue_for_resend(struct proposals *p, struct pending_list *commands)
+{
+    /* A list can only be appended to another, so prepending takes two steps. */
+    TAILQ_CONCAT(commands, &p->queued, link);
+    TAILQ_CONCAT(&p->queued, commands, link);
+    p->opening_sent = false;
+}
+
 /* Moves all sent commands to the front of the queue, preserving their order. */
 static void requeue_sent(struct node *n)
 {
@@ -392,10 +417,7 @@ static void requeue_sent(struct node *n)
     TAILQ_FOREACH (x, &p->sent, link) {
         x->sent = false;
     }
-    /* A list can only be appended to another, so prepending takes two steps. */
-    TAILQ_CONCAT(&p->sent, &p->queued, link);
-    TAILQ_CONCAT(&p->queued, &p->sent, link);
-    p->opening_sent = false;
+    queue_for_resend(p, &p->sent);
     node_request_round(n);
 }
 
@@ -438,12 +460,17 @@ static void reply_applied(struct node *n, struct pending *x, enum session_verdic
  * the fence; see tenures_resolve_fence(). */
 static bool is_copy_of(const struct entry *e, const struct pending *x)
 {
-    const struct bytes payload =
-        bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size);
     struct entry_origin logged, own;
-    return e->first_sent_ms == x->first_sent_ms &&
-           bytes_equal(entry_command(e->payload, &logged), entry_command(payload, &own)) &&
-           (logged.fence == own.fence || logged.fence == FENCE_TENURE_ENDED) &&
+    if (e->first_sent_ms != x->first_sent_ms) {
+        return false;
+    }
+    const struct bytes logged_command = entry_command(e->payload, &logged);
+    const struct bytes own_command = entry_command(pending_payload(x), &own);
+    if (!bytes_equal(logged_command, own_command)) {
+        return false;
+    }
+    const bool fence_matches = logged.fence == own.fence || logged.fence == FENCE_TENURE_ENDED;
+    return fence_matches &&
            (logged.fence_key.size == 0 || bytes_equal(logged.fence_key, own.fence_key));
 }
 
@@ -494,76 +521,14 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
     reply_applied(n, x, verdict, outcome);
 }
 
-/* ---- Installation of kv ---------------------------------------------------------------------- */
-
-/* Decides whether this leader must install or upgrade the built-in kv state machine, and records
- * the result in install_kv, kv_is_new and kv_is_undecided. Hashes are compared first, because
- * loading the source takes milliseconds and would delay failover. */
-static void decide_kv_installation(struct node *n)
-{
-    struct proposals *p = &n->proposals;
-    struct bytes source = bytes_of(n->options.kv_source, n->options.kv_source_size);
-    p->kv_is_undecided = false;
-    p->kv_is_new = false;
-    p->kv_cluster_version = n->cluster_version.current;
-    if (source.data == NULL) {
-        return;
-    }
-    uint64_t hash = XXH3_64bits(source.data, source.size);
-    struct machine_info installed, builtin;
-    size_t count = 0;
-    while (machines_list(n->machines, count, &installed)) {
-        if (installed.hash == hash) {
-            return;
-        }
-        count++;
-    }
-    if (count > 0 && machines_check(source, &builtin, NULL) != ERR_OK) {
-        return; /* The built-in source is invalid; unit tests catch this. */
-    }
-    /* A member of the previous release would not recognize the new source as built in, and would
-     * apply it with other limits. An installed kv is therefore kept until the upgrade is complete. */
-    for (size_t i = 0; i < count && machines_list(n->machines, i, &installed); i++) {
-        if (strcmp(installed.name, builtin.name) == 0) {
-            p->install_kv = installed.version < builtin.version &&
-                            n->cluster_version.current >= n->cluster_version.supported;
-            return;
-        }
-    }
-    /* The state has no kv. After a restart, however, the log may contain an installation that has
-     * not been replayed yet. That is ruled out if the log is new, or once this leader has applied
-     * its own no-op. */
-    p->kv_is_undecided = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
-                         n->hook_events.ready_term != raft_current_term(n->raft);
-    p->kv_is_new = !p->kv_is_undecided;
-    p->install_kv = p->kv_is_new;
-}
-
-static bool is_kv_entry_pending(const struct node *n)
-{
-    return n->proposals.install_kv || n->apply.last_applied < n->proposals.install_index;
-}
-
-void proposals_review_kv(struct node *n)
-{
-    const struct proposals *p = &n->proposals;
-    const bool needs_decision =
-        p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current;
-    if (needs_decision && node_is_leader(n) && !is_kv_entry_pending(n)) {
-        decide_kv_installation(n);
-        if (!p->kv_is_undecided) {
-            node_request_round(n);
-        }
-    }
-}
-
-bool proposals_is_installing_kv(const struct node *n)
-{
-    const struct proposals *p = &n->proposals;
-    return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
-}
-
 /* ---- Retransmission and timeouts ------------------------------------------------------------- */
+
+/* Returns the call that sends the command of x and counts the sends. That is x itself, unless an
+ * earlier call has the same idempotency key. x must not be waiting for its window. */
+static const struct pending *find_sending_call(const struct proposals *p, const struct pending *x)
+{
+    return pending_find(p, x->session, x->seq);
+}
 
 /* Fails the calls that were meant only for an earlier leadership. If they were sent again, they
  * could overwrite what a later leader has written. */
@@ -576,8 +541,7 @@ static void fail_unforwarded(struct node *n)
         if (x->slot.is_waiting) {
             pending_reply_error(n, x, ERR_NOT_LEADER);
         } else {
-            /* Only the first call with an idempotency key counts the sends. */
-            const bool was_appended = pending_find(p, x->session, x->seq)->sends > 0;
+            const bool was_appended = find_sending_call(p, x)->sends > 0;
             pending_expire(n, x, was_appended ? ERR_OUTCOME_UNKNOWN : ERR_NOT_LEADER);
         }
     }
@@ -589,11 +553,8 @@ void proposals_leader_changed(struct node *n)
     p->blocked = false;
     fail_unforwarded(n);
     requeue_sent(n);
-    p->install_kv = p->kv_is_new = p->kv_is_undecided = false;
-    p->install_index = 0;
-    if (node_is_leader(n)) {
-        decide_kv_installation(n);
-    } else {
+    proposals_restart_kv(n);
+    if (!node_is_leader(n)) {
         batch_drop_forwarded(p, p->forwarded_count);
     }
 }
@@ -673,9 +634,7 @@ static void requeue_overdue(struct node *n, uint64_t now_us)
     if (TAILQ_EMPTY(&lost)) {
         return;
     }
-    TAILQ_CONCAT(&lost, &p->queued, link);
-    TAILQ_CONCAT(&p->queued, &lost, link);
-    p->opening_sent = false;
+    queue_for_resend(p, &lost);
     if (p->resend_timeout_us < base_resend_timeout_us(n) << RESEND_DOUBLINGS_MAX) {
         p->resend_timeout_us *= 2;
     }
@@ -693,8 +652,7 @@ static void expire_command(struct node *n, struct pending *x, uint64_t now_us)
         pending_reply_error(n, x, timeout_error(n, x));
         return;
     }
-    /* Only the first call with an idempotency key counts the sends. */
-    const enum err err = timeout_error(n, pending_find(p, x->session, x->seq));
+    const enum err err = timeout_error(n, find_sending_call(p, x));
     /* If reply is NULL, nobody waits for the command, or it has already been retained once. */
     if (send_window_must_retain(&p->windows, x) && x->sends > 0 && x->reply != NULL) {
         /* The entry still has to be applied, so the command stays in its window without a caller.

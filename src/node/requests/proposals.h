@@ -1,6 +1,6 @@
 /* Tracks proposed commands until they complete. Implemented in proposals.c, pending.c (lookup
- * table), local_session.c (deduplication) and proposal_batches.c (batching and forwarding).
- * invariants.c describes the legal states. Private to src/node.
+ * table), local_session.c (deduplication), proposal_batches.c (batching and forwarding) and
+ * kv_installation.c. invariants.c describes the legal states. Private to src/node.
  *
  * Each submission is a call, and has a struct pending. Calls with the same idempotency key share one
  * command, which the first of them sends. */
@@ -48,6 +48,11 @@ struct pending {
     node_reply_fn reply;   /* NULL if nobody waits for the result. */
     void *ctx;
 };
+
+static inline struct bytes pending_payload(const struct pending *x)
+{
+    return bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size);
+}
 
 struct keyed_pending; /* Defined in pending.c. */
 
@@ -157,11 +162,6 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
                        const struct outcome *outcome);
 /* Queues the sent commands again for the new leader, and fails those that may not be forwarded. */
 void proposals_leader_changed(struct node *n);
-/* On the leader, decides again whether to install kv if the applied entries may have changed that. */
-void proposals_review_kv(struct node *n);
-/* Returns true while the first leader is still installing the kv state machine. Reads must wait
- * until the installation is complete. */
-bool proposals_is_installing_kv(const struct node *n);
 /* Resolves pending commands that may be covered by a newly installed snapshot. */
 void proposals_on_snapshot_installed(struct node *n);
 /* Queues the sent commands again if the peer is the leader, because they may have been lost. */
@@ -170,6 +170,15 @@ void proposals_link_up(struct node *n, raft_id peer);
 void proposals_tick(struct node *n, uint64_t now_us);
 /* Returns the time at which proposals_tick() is due, or UINT64_MAX. */
 uint64_t proposals_deadline(const struct node *n);
+
+/* kv_installation.c */
+/* Forgets the decision of an earlier leadership, and makes a new one if this node leads. */
+void proposals_restart_kv(struct node *n);
+/* On the leader, decides again whether to install kv if the applied entries may have changed that. */
+void proposals_review_kv(struct node *n);
+/* Returns true while the first leader is still installing the kv state machine. Reads must wait
+ * until the installation is complete. */
+bool proposals_is_installing_kv(const struct node *n);
 
 /* pending.c */
 /* Assigns the session's next sequence number to x. */
