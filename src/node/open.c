@@ -28,6 +28,11 @@ struct recovery {
     enum err err; /* First decoding error, which open_store() reports. */
 };
 
+static const char *data_path(const struct node *n)
+{
+    return n->ports.fs->v->path(n->ports.fs->ctx);
+}
+
 /* ---- callbacks of store_open(), in the order of the calls ------------------------------------ */
 
 /* Adopts the stored IDs, and the members with which the cluster was bootstrapped. A snapshot or the
@@ -54,7 +59,7 @@ static enum err on_snapshot_begin(void *ctx, const struct store_snapshot *snapsh
         return err_format(
             errmsg, e,
             "cannot decode the snapshot metadata in %s (%s); use the version that wrote it",
-            n->ports.fs->v->path(n->ports.fs->ctx), err_message(e));
+            data_path(n), err_message(e));
     }
     r->hash = snapshot->hash;
     kv_history_import_begin(n, snapshot->last.index, r->meta.last_changes);
@@ -79,7 +84,7 @@ static enum err on_snapshot_end(void *ctx, struct errmsg *errmsg)
     enum err e = state_restore_end(n->state, &r->hash);
     if (e != ERR_OK) {
         return err_format(errmsg, e, "the snapshot in %s does not match its state hash",
-                          n->ports.fs->v->path(n->ports.fs->ctx));
+                          data_path(n));
     }
     hash_check_restore_end(n);
     members_replace(n, 0, &r->meta.members);
@@ -148,7 +153,7 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
 
 /* ---- opening --------------------------------------------------------------------------------- */
 
-/* Imports one piece of the file that load_changes() reads. */
+/* Imports one piece of the file that import_changes() reads. */
 static enum err on_changes_piece(void *ctx, struct bytes piece)
 {
     struct node *n = ctx;
@@ -161,20 +166,27 @@ static enum err on_changes_piece(void *ctx, struct bytes piece)
     return kv_history_import_piece(n, piece);
 }
 
+static void import_changes(struct node *n)
+{
+    struct errmsg errmsg = {""};
+    const enum err e = store_read_changes(n->store, on_changes_piece, n, &errmsg);
+    if (e == ERR_OK) {
+        return;
+    }
+    kv_history_import_discard(n);
+    if (e != ERR_NOT_FOUND) {
+        log_warn(n->ports.log, "cannot load the key history; it begins at the snapshot",
+                 log_text("reason", errmsg.text));
+    }
+}
+
 /* Loads the outcomes and the key history that were saved with the snapshot. Without a snapshot,
  * applying the log restores all of them. */
 static void load_changes(struct node *n)
 {
-    struct errmsg errmsg = {""};
     const bool has_snapshot = n->apply.last_applied > 0;
-    const enum err e =
-        has_snapshot ? store_read_changes(n->store, on_changes_piece, n, &errmsg) : ERR_OK;
-    if (e != ERR_OK) {
-        kv_history_import_discard(n);
-    }
-    if (e != ERR_OK && e != ERR_NOT_FOUND) {
-        log_warn(n->ports.log, "cannot load the key history; it begins at the snapshot",
-                 log_text("reason", errmsg.text));
+    if (has_snapshot) {
+        import_changes(n);
     }
     kv_history_import_end(n);
     outcomes_set_end(&n->apply.outcomes, n->apply.last_applied);
@@ -297,7 +309,7 @@ static enum err open_store(struct node *n, struct store_recovered *recovered,
         e = err_format(errmsg, ERR_CORRUPT,
                        "cannot decode a log entry in %s despite a valid checksum (%s); use the "
                        "version that wrote it",
-                       n->ports.fs->v->path(n->ports.fs->ctx), err_message(recovery->err));
+                       data_path(n), err_message(recovery->err));
     }
     return e;
 }
@@ -319,12 +331,12 @@ static enum err check_restore_complete(const struct node *n, struct errmsg *errm
     if (has_file(fs, RESTORE_MARKER_FILE)) {
         return err_format(errmsg, ERR_WRONG_CLUSTER,
                           "a restore into %s was interrupted; run moonkeeper restore again",
-                          fs->v->path(fs->ctx));
+                          data_path(n));
     }
     if (!n->options.is_offline && has_file(fs, SALVAGE_MARKER_FILE)) {
         return err_format(errmsg, ERR_WRONG_CLUSTER,
                           "the recovery of %s was interrupted; run moonkeeper recover again",
-                          fs->v->path(fs->ctx));
+                          data_path(n));
     }
     return ERR_OK;
 }
@@ -450,15 +462,9 @@ void node_start(struct node *n)
     node_request_round(n);
 }
 
-void node_free(struct node *n)
+/* Ends the pending requests and delivers their replies. */
+static void end_requests(struct node *n)
 {
-    if (n == NULL) {
-        return;
-    }
-    n->started = false;
-    n->shutdown.stage = SHUTDOWN_DONE; /* Reject calls made from reply callbacks. */
-    /* First end the pending requests and deliver their replies, while the store, the state and the
-     * Raft core still exist. */
     shutdown_close(n);
     change_close(n);
     skip_close(n);
@@ -475,6 +481,16 @@ void node_free(struct node *n)
     script_messages_close(n);
     snapshot_take_close(n);
     node_flush_replies(n);
+}
+
+void node_free(struct node *n)
+{
+    if (n == NULL) {
+        return;
+    }
+    n->started = false;
+    n->shutdown.stage = SHUTDOWN_DONE; /* Reject calls made from reply callbacks. */
+    end_requests(n);                   /* This needs the store, the state and the Raft core. */
     snapshot_install_close(n);
     store_close(n->store);
     peers_close(n);

@@ -15,10 +15,10 @@
 #include "wire/writer.h"
 
 enum {
-    RETRY_US = 20000,  /* Retry interval for failed ReadIndex requests. */
-    HELD_US = 1000000, /* Extension of the deadline of a read that backpressure has delayed. */
-    SLICE_US = 1000,   /* Time after which a loop over reads yields to other work. */
-    PAUSE_US_MAX = 100000,
+    RETRY_US = 20000,      /* Retry interval for failed ReadIndex requests. */
+    HELD_US = 1000000,     /* Extension of the deadline of a read that backpressure has delayed. */
+    SLICE_US = 1000,       /* Time after which a loop over reads yields to other work. */
+    PAUSE_US_MAX = 100000, /* Longest pause of a lane that has used too much time. */
     /* A lane that has spent WASTED_US_MAX on reads that blocked again pauses for a multiple of that
      * time. */
     WASTED_US_MAX = 250,
@@ -86,6 +86,12 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
     free(x);
 }
 
+/* message may be NULL. */
+static void fail_read(struct node *n, struct pending_read *x, enum err err, const char *message)
+{
+    complete_read(n, x, &(struct node_reply){.err = err, .message = message});
+}
+
 static bool is_disconnected(const struct pending_read *x)
 {
     return x->caller.is_disconnected != NULL && x->caller.is_disconnected(x->caller.ctx);
@@ -101,7 +107,7 @@ void reads_cancel(struct node *n, uint64_t request_id)
     struct pending_read *x;
     HASH_FIND(hh, n->reads.by_request_id, &request_id, sizeof request_id, x);
     if (x != NULL) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_CANCELED});
+        fail_read(n, x, ERR_CANCELED, NULL);
     } else {
         /* The script will discard the reply, which may name a cursor. */
         kv_ranges_cancel(n, request_id);
@@ -113,7 +119,7 @@ void reads_fail_all(struct node *n)
     struct reads *r = &n->reads;
     struct pending_read *x;
     while ((x = TAILQ_FIRST(&r->all)) != NULL) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+        fail_read(n, x, ERR_SHUTDOWN, NULL);
     }
     ASSERT(r->count == 0);
     read_lanes_close(r);
@@ -197,11 +203,9 @@ static bool acquire_shares(struct node *n, const struct read_request *q, struct 
     return !is_future || share_acquire(&r->future_pool, x->user, 1, &x->future_claim);
 }
 
-/* Charges the read to its user. Returns false if the user is at a limit. */
-static bool charge(struct node *n, const struct read_request *q, struct pending_read *x)
+/* Charges the read to x->owner. Returns false if the owner is at a limit. */
+static bool charge_owner(struct node *n, const struct read_request *q, struct pending_read *x)
 {
-    x->user = share_id_of(q->caller.user);
-    x->owner = q->caller.user != NULL ? x->user : q->caller.app;
     if (x->owner == SHARE_EXEMPT) {
         return true;
     }
@@ -217,7 +221,7 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
 
 static void init_read(struct node *n, const struct read_request *q, struct pending_read *x)
 {
-    x->users_version = node_users_generation(n);
+    x->users_generation = node_users_generation(n);
     x->kind = q->kind;
     x->long_poll = q->long_poll;
     x->watched_only = q->watched_only;
@@ -234,29 +238,12 @@ static void init_read(struct node *n, const struct read_request *q, struct pendi
     x->poll.reader = x;
 }
 
-void reads_add(struct node *n, const struct read_request *q)
+/* Adds an admitted read to the counters and containers from which complete_read() removes it. */
+static void track_read(struct node *n, const struct read_request *q, struct pending_read *x,
+                       uint64_t now_us)
 {
     struct reads *r = &n->reads;
-    const char *message = NULL;
-    const enum err err = check_admission(n, q, &message);
-    if (err != ERR_OK) {
-        node_reply_later(n, q->caller.reply, q->caller.ctx,
-                         &(struct node_reply){.err = err, .message = message});
-        return;
-    }
-    uint64_t now_us = node_now(n);
-    struct pending_read *x = NEW(struct pending_read);
-    if (!charge(n, q, x)) {
-        const struct node_reply busy = {.err = ERR_BUSY,
-                                        .message = q->caller.user != NULL
-                                                       ? SHARE_EXCEEDED("pending reads")
-                                                       : APP_SHARE_EXCEEDED("pending reads")};
-        node_reply_later(n, q->caller.reply, q->caller.ctx, &busy);
-        free(x);
-        return;
-    }
     TAILQ_INSERT_TAIL(&r->all, x, review_link);
-    init_read(n, q, x);
     if (x->caller.request_id != 0) {
         HASH_ADD(hh, r->by_request_id, caller.request_id, sizeof(uint64_t), x);
     }
@@ -267,6 +254,32 @@ void reads_add(struct node *n, const struct read_request *q)
     r->query_bytes += x->query.size;
     r->count++;
     r->standing_count += x->watched_only;
+}
+
+void reads_add(struct node *n, const struct read_request *q)
+{
+    const char *message = NULL;
+    const enum err err = check_admission(n, q, &message);
+    if (err != ERR_OK) {
+        node_reply_later(n, q->caller.reply, q->caller.ctx,
+                         &(struct node_reply){.err = err, .message = message});
+        return;
+    }
+    uint64_t now_us = node_now(n);
+    struct pending_read *x = NEW(struct pending_read);
+    x->user = share_id_of(q->caller.user);
+    x->owner = q->caller.user != NULL ? x->user : q->caller.app;
+    if (!charge_owner(n, q, x)) {
+        const struct node_reply busy = {.err = ERR_BUSY,
+                                        .message = q->caller.user != NULL
+                                                       ? SHARE_EXCEEDED("pending reads")
+                                                       : APP_SHARE_EXCEEDED("pending reads")};
+        node_reply_later(n, q->caller.reply, q->caller.ctx, &busy);
+        free(x);
+        return;
+    }
+    init_read(n, q, x);
+    track_read(n, q, x, now_us);
     if (q->caller.on_wait != NULL && may_wait(n, q)) {
         q->caller.on_wait(q->caller.ctx);
     }
@@ -566,10 +579,10 @@ void reads_fail_blocked(struct node *n)
 {
     struct read_batch *b;
     while ((b = TAILQ_FIRST(&n->reads.unchanged)) != NULL) {
-        complete_read(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
+        fail_read(n, TAILQ_FIRST(&b->reads), ERR_SHUTDOWN, NULL);
     }
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > n->commit_index) {
-        complete_read(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
+        fail_read(n, TAILQ_FIRST(&b->reads), ERR_SHUTDOWN, NULL);
     }
 }
 
@@ -580,9 +593,7 @@ static void reject_no_space(struct node *n)
     struct read_batch *b;
     raft_index last = disk_full_last_index(n);
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > last) {
-        complete_read(
-            n, TAILQ_FIRST(&b->reads),
-            &(struct node_reply){.err = ERR_NO_SPACE, .message = disk_full_local_reason(n)});
+        fail_read(n, TAILQ_FIRST(&b->reads), ERR_NO_SPACE, disk_full_local_reason(n));
     }
 }
 
@@ -591,11 +602,11 @@ static void serve_or_hold(struct node *n, struct pending_read *x)
 {
     x->wanted_bytes = 0;
     if (is_disconnected(x)) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+        fail_read(n, x, ERR_TIMEOUT, NULL);
     } else if (x->caller.can_receive == NULL || x->caller.can_receive(x->caller.ctx)) {
         serve_by_kind[x->kind](n, x);
     } else if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+        fail_read(n, x, ERR_SHUTDOWN, NULL);
     } else {
         read_queue_append(&n->reads.held, x);
         x->was_held = true;
@@ -622,37 +633,43 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
-/* Serves the first read of a lane, and pauses the lane if it wastes time on reads that block again.
+/* Pauses a lane that wastes time on reads that block again.
  *
  * A query that reads a range is woken by every write, and so is a poll whose prefix is too long for
  * the index of waiters. The pause limits such reads to a small share of the event loop's time,
  * however many of them there are. A lane that has become empty pauses too, or even a few such reads
  * would delay every write. */
+static void pause_if_wasteful(struct reads *r, struct read_lane *lane, uint64_t now_us)
+{
+    if (lane->wasted_us >= WASTED_US_MAX || (lane->wasted_us > 0 && TAILQ_EMPTY(&lane->ready))) {
+        uint64_t pause_us = lane->wasted_us * WASTED_PAUSE_FACTOR;
+        read_lanes_pause(r, lane, now_us + min_u64(pause_us, PAUSE_US_MAX));
+    }
+}
+
+/* Serves the first read of a lane, or pauses the lane while that read lacks room for its result. */
 static void serve_lane(struct node *n, struct read_lane *lane)
 {
     struct reads *r = &n->reads;
-    const uint32_t count = r->count;
+    const uint32_t count_before = r->count;
     const uint64_t start_us = node_now(n);
     struct pending_read *x = read_queue_first(&lane->ready);
     if (still_lacks_room(x)) {
         if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
-            complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+            fail_read(n, x, ERR_SHUTDOWN, NULL);
         } else {
             read_lanes_pause(r, lane, start_us + BUDGET_POLL_US);
         }
         return;
     }
     serve_or_hold(n, x);
-    if (lane->kind != READ_LANE_WOKEN_AGAIN) {
-        return;
-    }
-    const uint64_t now_us = node_now(n);
-    if (r->count == count) { /* The read has not completed. */
-        lane->wasted_us += now_us - start_us;
-    }
-    if (lane->wasted_us >= WASTED_US_MAX || (lane->wasted_us > 0 && TAILQ_EMPTY(&lane->ready))) {
-        uint64_t pause_us = lane->wasted_us * WASTED_PAUSE_FACTOR;
-        read_lanes_pause(r, lane, now_us + min_u64(pause_us, PAUSE_US_MAX));
+    if (lane->kind == READ_LANE_WOKEN_AGAIN) {
+        const uint64_t now_us = node_now(n);
+        const bool is_still_pending = r->count == count_before;
+        if (is_still_pending) {
+            lane->wasted_us += now_us - start_us;
+        }
+        pause_if_wasteful(r, lane, now_us);
     }
 }
 
@@ -680,16 +697,15 @@ static void review_read(struct node *n, struct pending_read *x)
     bool awaits_write =
         x->read_set != NULL || x->long_poll || x->min_index > node_last_pos(n).index;
     if (is_disconnected(x) || (awaits_write && is_closing(x))) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+        fail_read(n, x, ERR_TIMEOUT, NULL);
     } else if (awaits_write && n->reads.stale_reason != NULL && !x->caller.is_script) {
-        complete_read(
-            n, x, &(struct node_reply){.err = ERR_NOT_LEADER, .message = n->reads.stale_reason});
-    } else if (x->query.size > 0 && x->users_version != node_users_generation(n)) {
+        fail_read(n, x, ERR_NOT_LEADER, n->reads.stale_reason);
+    } else if (x->query.size > 0 && x->users_generation != node_users_generation(n)) {
         struct errmsg errmsg = {""};
         struct machine_query query;
-        x->users_version = node_users_generation(n);
+        x->users_generation = node_users_generation(n);
         if (decode_authorized_query(n, x, &query, &errmsg) == ERR_DENIED) {
-            complete_read(n, x, &(struct node_reply){.err = ERR_DENIED, .message = errmsg.text});
+            fail_read(n, x, ERR_DENIED, errmsg.text);
         }
     }
 }
@@ -731,7 +747,8 @@ static bool has_work(const struct reads *r)
     return !TAILQ_EMPTY(&r->ready) || lanes_are_due(r) || r->unreviewed > 0;
 }
 
-bool reads_serve(struct node *n)
+/* Makes the batches ready that no longer wait for their index, or for this node to catch up. */
+static void release_batches(struct node *n)
 {
     struct reads *r = &n->reads;
     struct read_batch *b;
@@ -741,27 +758,39 @@ bool reads_serve(struct node *n)
     while ((b = TAILQ_FIRST(&r->starting)) != NULL && n->catch_up.done) {
         read_batch_move(b, &r->ready);
     }
-    if (waiters_are_waiting(&n->history.polls) && !can_apply_entries(n)) {
-        waiters_wake_all(&n->history.polls, n->apply.last_applied + 1); /* See block_poll(). */
-    }
-    bool has_woken = queue_woken_reads(n, take_woken_query);
-    has_woken |= queue_woken_reads(n, take_woken_poll);
+}
+
+/* Fails the reads that wait for an index which this node cannot apply. */
+static void fail_unreachable_reads(struct node *n)
+{
+    struct reads *r = &n->reads;
     if (!TAILQ_EMPTY(&r->indexed) && disk_full_locally(n)) {
         reject_no_space(n);
     }
     while (n->stuck.at != 0 && !TAILQ_EMPTY(&r->indexed)) {
-        complete_read(n, read_queue_first(&r->indexed),
-                      &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
+        fail_read(n, read_queue_first(&r->indexed), ERR_STUCK, n->stuck.text);
     }
+}
+
+bool reads_serve(struct node *n)
+{
+    struct reads *r = &n->reads;
+    release_batches(n);
+    if (waiters_are_waiting(&n->history.polls) && !can_apply_entries(n)) {
+        waiters_wake_all(&n->history.polls, n->apply.last_applied + 1); /* See block_poll(). */
+    }
+    bool has_more_woken = queue_woken_reads(n, take_woken_query);
+    has_more_woken |= queue_woken_reads(n, take_woken_poll);
+    fail_unreachable_reads(n);
     if (!has_work(r)) {
-        return has_woken;
+        return has_more_woken;
     }
     guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
     serve_ready(n);
     serve_lanes(n);
     review_slice(n);
     guardian_page_set_work(n, GUARDIAN_WORK_NONE);
-    return has_woken || has_work(r);
+    return has_more_woken || has_work(r);
 }
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
@@ -775,13 +804,13 @@ static void expire_read(struct node *n, struct pending_read *x, uint64_t now_us)
 {
     struct reads *r = &n->reads;
     if (x->wanted_bytes > 0) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = BUDGET_EXCEEDED});
+        fail_read(n, x, ERR_BUSY, BUDGET_EXCEEDED);
     } else if (x->was_held) {
         /* A read delayed by backpressure does not time out. It remains pending until it is served
          * or the connection closes. */
         wheel_set(&r->deadlines, &x->deadline, now_us + HELD_US);
     } else if (x->batch->queue == &r->starting) {
-        complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_MESSAGE});
+        fail_read(n, x, ERR_BUSY, CATCH_UP_MESSAGE);
     } else if (x->kind == READ_CHANGES && x->version <= n->apply.last_applied + 1) {
         /* A poll whose start index this node has reached ends without an error, and tells the
          * caller where to continue. */
@@ -792,7 +821,7 @@ static void expire_read(struct node *n, struct pending_read *x, uint64_t now_us)
         buffer_close(&none);
     } else {
         enum err err = n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
-        complete_read(n, x, &(struct node_reply){.err = err});
+        fail_read(n, x, err, NULL);
     }
 }
 

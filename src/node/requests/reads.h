@@ -51,8 +51,8 @@ struct pending_read {
     /* This read's claims on the pools in struct reads. */
     struct share_claim bytes_claim, waiting_claim, future_claim;
     struct budget_charge charge;
-    size_t wanted_bytes;    /* Room that the read is waiting for in the caller's account, or 0. */
-    uint64_t users_version; /* node_users_generation() at the last permission check */
+    size_t wanted_bytes; /* Room that the read is waiting for in the caller's account, or 0. */
+    uint64_t users_generation; /* node_users_generation() at the last permission check */
     TAILQ_ENTRY(pending_read) review_link; /* Link in reads.all. */
     UT_hash_handle hh; /* In reads.by_request_id if the caller has a request ID. */
 };

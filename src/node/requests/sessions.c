@@ -9,37 +9,44 @@
 
 /* ---- keys and records ----------------------------------------------------------------------- */
 
-enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* Maximum encoded sizes. */
+/* Maximum encoded sizes of a session record without its ranges, and of one range. */
+enum { RECORD_BYTES = 32, RANGE_BYTES = 18 };
+
+/* A session record is an array of last_ms and low, followed by from and to for each range. */
+enum { FIXED_FIELDS = 2, FIELDS_PER_RANGE = 2 };
 
 /* The kinds of records that expire: a session, and the outcome stored for an idempotency key. */
 enum record_kind { KIND_SESSION = 's', KIND_OUTCOME = 'k' };
+
+enum { EXPIRY_TAG = 'e' }; /* Second byte of the keys of the expiration index. */
 
 /* Offsets in a key of the expiration index, which is the longest key. */
 enum { EXPIRY_TIME_AT = 3, EXPIRY_ID_AT = EXPIRY_TIME_AT + 8 };
 
 /* A key in the replicated state; see sessions.h for the layout. */
-struct key_text {
+struct state_key {
     uint8_t text[EXPIRY_ID_AT + ENTRY_SESSION_BYTES];
     size_t size;
 };
 
-static struct bytes key_bytes(const struct key_text *k)
+static struct bytes key_bytes(const struct state_key *k)
 {
     return bytes_of(k->text, k->size);
 }
 
-static struct key_text record_key(enum record_kind kind, const uint8_t *id)
+static struct state_key record_key(enum record_kind kind, const uint8_t *id)
 {
-    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)kind}, .size = 2};
+    struct state_key k = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)kind}, .size = 2};
     memcpy(k.text + 2, id, ENTRY_SESSION_BYTES);
     k.size += ENTRY_SESSION_BYTES;
     return k;
 }
 
 /* The time is in big-endian order, so that the index is sorted by it. */
-static struct key_text expiry_key(int64_t expiry_ms, enum record_kind kind, const uint8_t *id)
+static struct state_key expiry_key(int64_t expiry_ms, enum record_kind kind, const uint8_t *id)
 {
-    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind}, .size = EXPIRY_TIME_AT};
+    struct state_key k = {.text = {MACHINES_KEY_SYSTEM, EXPIRY_TAG, (uint8_t)kind},
+                          .size = EXPIRY_TIME_AT};
     for (int shift = 56; shift >= 0; shift -= 8) {
         k.text[k.size++] = (uint8_t)((uint64_t)expiry_ms >> shift);
     }
@@ -48,9 +55,7 @@ static struct key_text expiry_key(int64_t expiry_ms, enum record_kind kind, cons
     return k;
 }
 
-static const struct bytes empty;
-
-static void put(struct sessions *s, const struct key_text *key, struct bytes value)
+static void put(struct sessions *s, const struct state_key *key, struct bytes value)
 {
     enum err e = state_set(s->state, key_bytes(key), value);
     ASSERT(e == ERR_OK);
@@ -59,8 +64,8 @@ static void put(struct sessions *s, const struct key_text *key, struct bytes val
 static void put_expiry(struct sessions *s, int64_t expiry_ms, enum record_kind kind,
                        const uint8_t *id)
 {
-    struct key_text key = expiry_key(expiry_ms, kind, id);
-    put(s, &key, empty);
+    struct state_key key = expiry_key(expiry_ms, kind, id);
+    put(s, &key, (struct bytes){0});
     if (expiry_ms < s->next_expiry_ms) {
         s->next_expiry_ms = expiry_ms;
     }
@@ -71,14 +76,14 @@ static void store_session(struct sessions *s, const uint8_t *id,
 {
     struct buffer value = {0};
     buffer_reserve(&value, RECORD_BYTES + record->ranges_count * (size_t)RANGE_BYTES);
-    write_array(&value, 2 + 2 * record->ranges_count);
+    write_array(&value, FIXED_FIELDS + FIELDS_PER_RANGE * record->ranges_count);
     write_i64(&value, record->last_ms);
     write_u64(&value, record->low);
     for (uint32_t i = 0; i < record->ranges_count; i++) {
         write_u64(&value, record->ranges[i].from);
         write_u64(&value, record->ranges[i].to);
     }
-    struct key_text key = record_key(KIND_SESSION, id);
+    struct state_key key = record_key(KIND_SESSION, id);
     put(s, &key, buffer_bytes(&value));
     buffer_close(&value);
 }
@@ -98,7 +103,7 @@ static struct session_record *load_session(struct sessions *s, const uint8_t *id
         return &s->latest;
     }
     sessions_flush(s);
-    struct key_text key = record_key(KIND_SESSION, id);
+    struct state_key key = record_key(KIND_SESSION, id);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
         return NULL;
@@ -108,7 +113,7 @@ static struct session_record *load_session(struct sessions *s, const uint8_t *id
     uint32_t fields = read_array(&r);
     out->last_ms = read_i64(&r);
     out->low = read_u64(&r);
-    out->ranges_count = (fields - 2) / 2;
+    out->ranges_count = (fields - FIXED_FIELDS) / FIELDS_PER_RANGE;
     ASSERT(out->ranges_count <= SESSIONS_RANGES_MAX);
     for (uint32_t i = 0; i < out->ranges_count; i++) {
         out->ranges[i].from = read_u64(&r);
@@ -149,7 +154,7 @@ static void close_first_gap(struct session_record *r)
 }
 
 /* Adds a number that is not in the record, merging the ranges that become adjacent. */
-static void mark_seq_applied(struct session_record *r, uint64_t seq)
+static void add_to_ranges(struct session_record *r, uint64_t seq)
 {
     uint32_t at = 0;
     while (at < r->ranges_count && r->ranges[at].to < seq) {
@@ -170,6 +175,13 @@ static void mark_seq_applied(struct session_record *r, uint64_t seq)
         r->ranges[at] = (struct seq_range){.from = seq, .to = seq + 1};
         r->ranges_count++;
     }
+}
+
+/* Records a new number. The first range merges into low once no gap precedes it, or when there are
+ * too many ranges. */
+static void mark_seq_applied(struct session_record *r, uint64_t seq)
+{
+    add_to_ranges(r, seq);
     while (r->ranges_count > 0 && r->ranges[0].from == r->low + 1) {
         close_first_gap(r);
     }
@@ -182,11 +194,16 @@ static void mark_seq_applied(struct session_record *r, uint64_t seq)
 
 enum counter { COUNTER_KEYS = 'n', COUNTER_LARGE_BYTES = 'b' };
 
+static struct state_key counter_key(enum counter counter)
+{
+    return (struct state_key){.text = {MACHINES_KEY_SYSTEM, (uint8_t)counter}, .size = 2};
+}
+
 static uint64_t get_counter(const struct sessions *s, enum counter counter)
 {
-    const uint8_t name[] = {MACHINES_KEY_SYSTEM, (uint8_t)counter};
+    struct state_key key = counter_key(counter);
     struct bytes value;
-    if (!state_get(s->state, bytes_of(name, sizeof name), &value)) {
+    if (!state_get(s->state, key_bytes(&key), &value)) {
         return 0;
     }
     struct reader r = reader_of(value);
@@ -197,16 +214,17 @@ static void set_counter(struct sessions *s, enum counter counter, uint64_t count
 {
     struct buffer value = {0};
     write_u64(&value, count);
-    struct key_text key = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)counter}, .size = 2};
+    struct state_key key = counter_key(counter);
     put(s, &key, buffer_bytes(&value));
     buffer_close(&value);
 }
 
-/* Finds the record of the given kind that expires first. */
+/* Finds the record of the given kind that expires first, and returns its time and its key in the
+ * expiration index. Returns false if there is none. */
 static bool first_expiry(const struct sessions *s, enum record_kind kind, int64_t *expiry_ms,
-                         struct key_text *out)
+                         struct state_key *out)
 {
-    const uint8_t from[] = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind};
+    const uint8_t from[] = {MACHINES_KEY_SYSTEM, EXPIRY_TAG, (uint8_t)kind};
     struct state_cursor c;
     if (!state_seek(&c, s->state, bytes_of(from, sizeof from)) || c.key.size != sizeof out->text ||
         memcmp(c.key.data, from, sizeof from) != 0) {
@@ -233,7 +251,7 @@ static bool may_be_evicted(const struct sessions *s, const struct entry *e)
         return true;
     }
     int64_t expiry_ms;
-    struct key_text oldest;
+    struct state_key oldest;
     return get_counter(s, COUNTER_KEYS) >= SESSIONS_KEYS_MAX &&
            first_expiry(s, KIND_OUTCOME, &expiry_ms, &oldest) &&
            expiry_ms - s->ttl_ms > e->first_sent_ms;
@@ -242,7 +260,7 @@ static bool may_be_evicted(const struct sessions *s, const struct entry *e)
 static enum session_verdict check_key(const struct sessions *s, const struct entry *e,
                                       struct outcome *outcome)
 {
-    struct key_text key = record_key(KIND_OUTCOME, e->session);
+    struct state_key key = record_key(KIND_OUTCOME, e->session);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
         return may_be_evicted(s, e) ? SESSION_EXPIRED : SESSION_FRESH;
@@ -289,7 +307,7 @@ static bool charge_outcome(struct sessions *s, size_t size_bytes)
     return true;
 }
 
-static void refund_outcome(struct sessions *s, const struct key_text *key)
+static void refund_outcome(struct sessions *s, const struct state_key *key)
 {
     struct bytes record;
     if (state_get(s->state, key_bytes(key), &record) && record.size > SESSIONS_SMALL_RECORD_BYTES) {
@@ -310,7 +328,7 @@ static void store_outcome(struct sessions *s, const struct entry *e, const struc
         encode_outcome(e, &brief, &value);
         ASSERT(value.size <= SESSIONS_SMALL_RECORD_BYTES);
     }
-    struct key_text key = record_key(KIND_OUTCOME, e->session);
+    struct state_key key = record_key(KIND_OUTCOME, e->session);
     put(s, &key, buffer_bytes(&value));
     put_expiry(s, e->cluster_time_ms + s->ttl_ms, KIND_OUTCOME, e->session);
     buffer_close(&value);
@@ -321,7 +339,7 @@ static void store_outcome(struct sessions *s, const struct entry *e, const struc
     }
 }
 
-/* ---- Public functions ------------------------------------------------------------------------ */
+/* ---- Deduplication --------------------------------------------------------------------------- */
 
 static bool has_session_or_key(const struct entry *e)
 {
@@ -353,7 +371,7 @@ static void touch_session(struct sessions *s, const uint8_t *id, struct session_
     if (time_ms - record->last_ms < s->ttl_ms / 16) {
         return;
     }
-    struct key_text old = expiry_key(record->last_ms + s->ttl_ms, KIND_SESSION, id);
+    struct state_key old = expiry_key(record->last_ms + s->ttl_ms, KIND_SESSION, id);
     bool existed = state_delete(s->state, key_bytes(&old));
     ASSERT(existed);
     record->last_ms = time_ms;
@@ -399,6 +417,20 @@ enum err sessions_open(struct sessions *s, const struct entry *e)
     return ERR_OK;
 }
 
+bool sessions_has(struct sessions *s, const uint8_t *id)
+{
+    return load_session(s, id) != NULL;
+}
+
+void sessions_reset_cache(struct sessions *s)
+{
+    s->has_latest = false;
+    s->dirty = false;
+    s->next_expiry_ms = 0;
+}
+
+/* ---- Expiration ------------------------------------------------------------------------------ */
+
 /* Removes up to records_max records that have expired or are among the `excess` oldest. Returns the
  * number removed. */
 static uint64_t expire_records(struct sessions *s, enum record_kind kind, int64_t time_ms,
@@ -407,7 +439,7 @@ static uint64_t expire_records(struct sessions *s, enum record_kind kind, int64_
     uint64_t removed = 0;
     while (removed < records_max) {
         int64_t expiry_ms;
-        struct key_text expiry;
+        struct state_key expiry;
         if (!first_expiry(s, kind, &expiry_ms, &expiry)) {
             break;
         }
@@ -415,7 +447,7 @@ static uint64_t expire_records(struct sessions *s, enum record_kind kind, int64_
         if (!is_due) {
             break;
         }
-        struct key_text record = record_key(kind, expiry.text + EXPIRY_ID_AT);
+        struct state_key record = record_key(kind, expiry.text + EXPIRY_ID_AT);
         if (kind == KIND_OUTCOME) {
             refund_outcome(s, &record);
         }
@@ -433,7 +465,7 @@ static int64_t next_due_ms(const struct sessions *s, uint64_t keys)
 {
     int64_t due_ms = INT64_MAX;
     int64_t expiry_ms;
-    struct key_text key;
+    struct state_key key;
     if (first_expiry(s, KIND_SESSION, &expiry_ms, &key)) {
         due_ms = expiry_ms;
     }
@@ -462,19 +494,7 @@ void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max)
     s->next_expiry_ms = next_due_ms(s, keys);
 }
 
-bool sessions_has(struct sessions *s, const uint8_t *id)
-{
-    return load_session(s, id) != NULL;
-}
-
 bool sessions_have_expirations(const struct sessions *s)
 {
     return s->next_expiry_ms != INT64_MAX;
-}
-
-void sessions_reset_cache(struct sessions *s)
-{
-    s->has_latest = false;
-    s->dirty = false;
-    s->next_expiry_ms = 0;
 }

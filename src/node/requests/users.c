@@ -20,7 +20,7 @@ enum {
 };
 
 /* One valid token. A user has two valid tokens during the grace period after a token rotation. */
-struct known_user {
+struct known_token {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct bytes login_key; /* Public key (net/rpc/login.h); empty for a bearer-only token. */
     struct user user;
@@ -105,10 +105,10 @@ static void add_token(struct users *u, struct user user, struct bytes token, boo
 {
     struct bytes hash = decode_string(view_get(token, "hash"));
     if (hash.size == TOKEN_HASH_BYTES) {
-        struct known_user *known = &u->all[u->count++];
-        *known = (struct known_user){.login_key = decode_string(view_get(token, "login_key")),
-                                     .user = user,
-                                     .is_rotated = is_rotated};
+        struct known_token *known = &u->all[u->count++];
+        *known = (struct known_token){.login_key = decode_string(view_get(token, "login_key")),
+                                      .user = user,
+                                      .is_rotated = is_rotated};
         memcpy(known->hash, hash.data, hash.size);
     }
 }
@@ -134,7 +134,7 @@ static void index_page(struct users *u, struct bytes page)
 static enum err reload_users(struct node *n, struct errmsg *errmsg)
 {
     struct users *u = &n->users;
-    size_t starts[PAGES_MAX + 1] = {0};
+    size_t starts[PAGES_MAX + 1] = {0}; /* Page i is [starts[i], starts[i + 1]) in u->pages. */
     struct bytes after = {0};
     uint32_t pages = 0;
     enum err e;
@@ -169,25 +169,25 @@ static bool is_up_to_date(const struct node *n)
            raft_term_at(n->raft, n->apply.last_applied) == raft_current_term(n->raft);
 }
 
-typedef bool user_match_fn(const struct known_user *known, struct bytes wanted);
+typedef bool user_match_fn(const struct known_token *known, struct bytes wanted);
 
-static bool has_hash(const struct known_user *known, struct bytes hash)
+static bool has_hash(const struct known_token *known, struct bytes hash)
 {
     return token_hash_equal(known->hash, hash.data);
 }
 
-static bool has_login_key(const struct known_user *known, struct bytes key)
+static bool has_login_key(const struct known_token *known, struct bytes key)
 {
     return key.size > 0 && bytes_equal(known->login_key, key);
 }
 
-static bool has_name(const struct known_user *known, struct bytes name)
+static bool has_name(const struct known_token *known, struct bytes name)
 {
     return !known->is_rotated && bytes_equal(known->user.name, name);
 }
 
 /* Makes users_check_health() report the credential for the next hour. */
-static void extend_warning(const struct node *n, struct known_user *known)
+static void extend_warning(const struct node *n, struct known_token *known)
 {
     known->warn_until_us = node_now(n) + (uint64_t)HOUR_MS * 1000;
 }
@@ -204,7 +204,10 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
         e = reload_users(n, errmsg);
         guardian_page_set_work(n, GUARDIAN_WORK_NONE);
     }
-    struct known_user *found = NULL;
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct known_token *found = NULL;
     for (uint32_t i = 0; i < n->users.count; i++) { /* No early exit, to avoid a timing leak. */
         if (matches(&n->users.all[i], wanted)) {
             found = &n->users.all[i];
@@ -216,13 +219,13 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
         if (found->is_rotated) {
             extend_warning(n, found);
         }
-    } else if (e == ERR_OK && is_up_to_date(n)) {
-        e = err_format(errmsg, ERR_DENIED, "unknown or revoked token");
-    } else if (e == ERR_OK) {
-        e = err_format(errmsg, ERR_BUSY,
-                       "cannot verify the token yet: the node has no leader or is catching up");
+        return ERR_OK;
     }
-    return e;
+    if (is_up_to_date(n)) {
+        return err_format(errmsg, ERR_DENIED, "unknown or revoked token");
+    }
+    return err_format(errmsg, ERR_BUSY,
+                      "cannot verify the token yet: the node has no leader or is catching up");
 }
 
 void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t expires_ms)
@@ -245,6 +248,24 @@ struct user_audit *users_find_audit(struct node *n, struct bytes name)
     return &n->users.others_audit;
 }
 
+static void report_expiring(struct node *n, const struct known_token *known, struct problems *out)
+{
+    int size = (int)known->user.name.size;
+    const char *name = (const char *)known->user.name.data;
+    char subject[128];
+    snprintf(subject, sizeof subject, "%.*s/%s", size, name,
+             known->is_rotated ? "token" : "certificate");
+    if (known->is_rotated) {
+        problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
+                     "user %.*s has used a rotated token, which expires with its grace period",
+                     size, name);
+    } else {
+        problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
+                     "user %.*s has used a certificate that expires within %" PRId64 " h", size,
+                     name, (known->certificate_expires_ms - node_wall_ms(n)) / HOUR_MS + 1);
+    }
+}
+
 void users_check_health(struct node *n, struct problems *out)
 {
     if (!n->users.is_current) {
@@ -253,23 +274,9 @@ void users_check_health(struct node *n, struct problems *out)
     uint64_t now_us = node_now(n);
     uint32_t count_max = out->count + WARNINGS_MAX;
     for (uint32_t i = 0; i < n->users.count && out->count < count_max; i++) {
-        const struct known_user *known = &n->users.all[i];
-        if (now_us >= known->warn_until_us) {
-            continue;
-        }
-        int size = (int)known->user.name.size;
-        const char *name = (const char *)known->user.name.data;
-        char subject[128];
-        snprintf(subject, sizeof subject, "%.*s/%s", size, name,
-                 known->is_rotated ? "token" : "certificate");
-        if (known->is_rotated) {
-            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
-                         "user %.*s has used a rotated token, which expires with its grace period",
-                         size, name);
-        } else {
-            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
-                         "user %.*s has used a certificate that expires within %" PRId64 " h", size,
-                         name, (known->certificate_expires_ms - node_wall_ms(n)) / HOUR_MS + 1);
+        const struct known_token *known = &n->users.all[i];
+        if (now_us < known->warn_until_us) {
+            report_expiring(n, known, out);
         }
     }
 }
@@ -319,6 +326,18 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
     return user_authorize(&subject, q, errmsg);
 }
 
+static const struct known_token *find_by_name_or_hash(const struct users *u, struct bytes id)
+{
+    for (uint32_t i = 0; i < u->count; i++) {
+        const struct known_token *known = &u->all[i];
+        if (bytes_equal(known->user.name, id) ||
+            bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
+            return known;
+        }
+    }
+    return NULL;
+}
+
 /* Implements users_reauthorize(). For is_applying, see struct user. restricted_name may be NULL. */
 static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
                             const struct machine_request *q, struct bytes *restricted_name,
@@ -336,20 +355,16 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
     if (e != ERR_OK) {
         return e;
     }
-    for (uint32_t i = 0; i < n->users.count; i++) {
-        const struct known_user *known = &n->users.all[i];
-        if (bytes_equal(known->user.name, id) ||
-            bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
-            struct user user = known->user;
-            user.is_applying = is_applying;
-            if (restricted_name != NULL &&
-                !user_has_permission(&user, "admin", (struct bytes){0})) {
-                *restricted_name = user.name;
-            }
-            return users_authorize(n, &user, q, errmsg);
-        }
+    const struct known_token *known = find_by_name_or_hash(&n->users, id);
+    if (known == NULL) {
+        return err_format(errmsg, ERR_DENIED, "the user has been removed");
     }
-    return err_format(errmsg, ERR_DENIED, "the user has been removed");
+    struct user user = known->user;
+    user.is_applying = is_applying;
+    if (restricted_name != NULL && !user_has_permission(&user, "admin", (struct bytes){0})) {
+        *restricted_name = user.name;
+    }
+    return users_authorize(n, &user, q, errmsg);
 }
 
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,

@@ -10,7 +10,7 @@
 
 struct node;
 struct problems;
-struct known_user;
+struct known_token;
 struct log_field;
 struct machine_command;
 
@@ -24,7 +24,7 @@ struct users {
     bool is_current;     /* The cache matches the state machine. */
     uint64_t generation; /* Incremented on each invalidation. */
     struct buffer pages; /* Query results that back the entries in all. */
-    struct known_user *all;
+    struct known_token *all;
     uint32_t count;
     struct user_audit others_audit;       /* shared by the clients that are not in `all` */
     struct log_limit refused_credentials; /* limits the log lines about such credentials */
