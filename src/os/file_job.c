@@ -148,9 +148,11 @@ static enum err write_all(int descriptor, struct bytes data)
     return ERR_OK;
 }
 
-/* Syncs the directory whose name ends at slash, a position in full_path. */
-static enum err sync_dir(char *full_path, char *slash)
+/* Syncs the directory that contains full_path, which must have a slash. The path is shortened in
+ * place during the call. */
+static enum err sync_parent(char *full_path)
 {
+    char *slash = strrchr(full_path, '/');
     *slash = 0;
     int descriptor = open(slash == full_path ? "/" : full_path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     *slash = '/';
@@ -177,9 +179,9 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
         mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
         /* Sync the parent even if the directory exists, because the call that created it may have
          * failed or not have synced. */
-        char *parent_end = strrchr(full_path, '/');
-        if (job->operation != FILES_APPEND_UNSYNCED && parent_end != NULL) {
-            e = sync_dir(full_path, parent_end);
+        const bool has_parent = strchr(full_path, '/') != NULL;
+        if (job->operation != FILES_APPEND_UNSYNCED && has_parent) {
+            e = sync_parent(full_path);
         }
         *slash = '/';
         if (e != ERR_OK) {
@@ -211,10 +213,23 @@ static enum err set_permissions(int descriptor, const struct stat *old, const st
     return ERR_OK;
 }
 
+/* Sets the permissions, writes the data and syncs it. old is the replaced file, or NULL. */
+static enum err fill_new_file(int descriptor, const struct stat *old, const struct job *job)
+{
+    enum err e = set_permissions(descriptor, old, job);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = write_all(descriptor, slice_bytes(job->data));
+    if (e != ERR_OK) {
+        return e;
+    }
+    return fsync(descriptor) == 0 ? ERR_OK : err_from_errno(errno);
+}
+
 /* Replaces the file atomically, by renaming a synced temporary file in the same directory. */
 static enum err write_file(const char *dir, const struct job *job, char full_path[PATH_MAX])
 {
-    const int mode = job->mode;
     struct stat old;
     bool exists = read_status(job, full_path, &old) && !S_ISLNK(old.st_mode);
     enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
@@ -226,24 +241,13 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
     snprintf(temp_path, sizeof temp_path, "%.*s/%s%0*" PRIx64, dir_size, full_path, temp_prefix,
              TEMP_SUFFIX_DIGITS, entropy_u64(system_entropy()));
     /* Another user must not be able to open the file before it has its final mode. */
-    mode_t initial_mode = exists || mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
+    mode_t initial_mode = exists || job->mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
     int descriptor =
         open(temp_path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, initial_mode);
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    e = set_permissions(descriptor, exists ? &old : NULL, job);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = write_all(descriptor, slice_bytes(job->data));
-    if (e != ERR_OK) {
-        goto done;
-    }
-    if (fsync(descriptor) != 0) {
-        e = err_from_errno(errno);
-    }
-done:
+    e = fill_new_file(descriptor, exists ? &old : NULL, job);
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
@@ -254,7 +258,7 @@ done:
         errno = cause;
         return e;
     }
-    return sync_dir(full_path, strrchr(full_path, '/'));
+    return sync_parent(full_path);
 }
 
 /* Tries to truncate the file to size_bytes again after a failed append. Preserves errno. */
@@ -295,6 +299,27 @@ static enum err append_record(int descriptor, off_t size_bytes, const struct job
     return e;
 }
 
+static enum err append_to_open_file(int descriptor, const struct job *job, char *full_path)
+{
+    struct stat info;
+    if (fstat(descriptor, &info) != 0) {
+        return err_from_errno(errno);
+    }
+    enum err e = set_permissions(descriptor, NULL, job);
+    if (e != ERR_OK) {
+        return e;
+    }
+    /* The name becomes durable before the file has any data, so later calls need only one sync, even
+     * if this call fails or the process crashes. */
+    if (info.st_size == 0) {
+        e = sync_parent(full_path);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return append_record(descriptor, info.st_size, job);
+}
+
 /* Opens the file for each call, so that another program can rotate it. */
 static enum err append_file(const char *dir, const struct job *job, char full_path[PATH_MAX],
                             struct errmsg *errmsg)
@@ -314,24 +339,7 @@ static enum err append_file(const char *dir, const struct job *job, char full_pa
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = set_permissions(descriptor, NULL, job);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    /* The name becomes durable before the file has any data, so later calls need only one sync, even
-     * if this call fails or the process crashes. */
-    if (info.st_size == 0) {
-        e = sync_dir(full_path, strrchr(full_path, '/'));
-        if (e != ERR_OK) {
-            goto done;
-        }
-    }
-    e = append_record(descriptor, info.st_size, job);
-done:
+    e = append_to_open_file(descriptor, job, full_path);
     close(descriptor);
     return e;
 }
@@ -415,7 +423,7 @@ static enum err remove_file(char full_path[PATH_MAX])
     if (remove(full_path) != 0) {
         return err_from_errno(errno);
     }
-    return sync_dir(full_path, strrchr(full_path, '/'));
+    return sync_parent(full_path);
 }
 
 static int remove_if_temp(const char *path, const struct stat *info, int type, struct FTW *at)

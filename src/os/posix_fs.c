@@ -28,8 +28,8 @@ struct posix_fs {
     struct cached_dir {
         char name[16];
         int descriptor;
-    } cached_dirs[CACHED_DIRS_MAX]; /* subdirectories kept open for syncing; name "" if unused */
-    _Atomic int reserve[SPARE_FDS]; /* spare descriptors released on EMFILE; -1 if empty */
+    } cached_dirs[CACHED_DIRS_MAX];   /* subdirectories kept open for syncing; name "" if unused */
+    _Atomic int spare_fds[SPARE_FDS]; /* spare descriptors released on EMFILE; -1 if empty */
     char *path;
     pthread_mutex_t syncs_lock;
     struct histogram syncs;
@@ -48,11 +48,11 @@ struct fs_file {
 
 /* ---- descriptors ---------------------------------------------------------------------------- */
 
-static void fill_reserve(struct posix_fs *fs)
+static void refill_spare_fds(struct posix_fs *fs)
 {
     for (int i = 0; i < SPARE_FDS; i++) {
-        if (atomic_load(&fs->reserve[i]) < 0) {
-            atomic_store(&fs->reserve[i], fcntl(fs->directory, F_DUPFD_CLOEXEC, 0));
+        if (atomic_load(&fs->spare_fds[i]) < 0) {
+            atomic_store(&fs->spare_fds[i], fcntl(fs->directory, F_DUPFD_CLOEXEC, 0));
         }
     }
 }
@@ -60,7 +60,7 @@ static void fill_reserve(struct posix_fs *fs)
 static bool release_spare_fd(struct posix_fs *fs)
 {
     for (int i = 0; i < SPARE_FDS; i++) {
-        int descriptor = atomic_exchange(&fs->reserve[i], -1);
+        int descriptor = atomic_exchange(&fs->spare_fds[i], -1);
         if (descriptor >= 0) {
             close(descriptor);
             return true;
@@ -120,7 +120,7 @@ static void fs_close(struct fs_file *file)
     /* Do not retry on EINTR, because Linux has already closed the descriptor. Write errors are
      * reported by sync. */
     close(file->descriptor);
-    fill_reserve(file->fs); /* The file may have taken the place of a spare descriptor. */
+    refill_spare_fds(file->fs); /* The file may have taken the place of a spare descriptor. */
     free(file);
 }
 
@@ -243,9 +243,12 @@ static enum err fs_size(struct fs_file *file, uint64_t *out)
     if (fstat(file->descriptor, &status) < 0) {
         return err_from_errno(errno);
     }
-    /* The store creates only regular files. */
-    *out = S_ISREG(status.st_mode) ? (uint64_t)status.st_size : 0;
-    return S_ISREG(status.st_mode) ? ERR_OK : ERR_IO;
+    if (!S_ISREG(status.st_mode)) { /* The store creates only regular files. */
+        *out = 0;
+        return ERR_IO;
+    }
+    *out = (uint64_t)status.st_size;
+    return ERR_OK;
 }
 
 static enum err extend_with_zeroes(struct fs_file *file, uint64_t size)
@@ -311,7 +314,7 @@ static struct cached_dir *find_dir_slot(struct posix_fs *fs, const char *name)
 }
 
 /* Returns a cached directory descriptor, opening it on first use (normally at startup). */
-static enum err find_directory(struct posix_fs *fs, const char *name, int *out)
+static enum err open_cached_directory(struct posix_fs *fs, const char *name, int *out)
 {
     struct cached_dir *slot = find_dir_slot(fs, name);
     ASSERT(slot != NULL);
@@ -344,7 +347,7 @@ static enum err fs_make_dir(void *ctx, const char *name)
 static enum err fs_sync_dir(void *ctx, const char *name)
 {
     int directory;
-    enum err err = find_directory(ctx, name, &directory);
+    enum err err = open_cached_directory(ctx, name, &directory);
     if (err == ERR_OK) {
         err = fsync(directory) == 0 ? ERR_OK : err_from_errno(errno);
     }
@@ -390,7 +393,8 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
 {
     struct posix_fs *fs = ctx;
     int directory;
-    enum err err = find_directory(fs, dir, &directory); /* Cache the descriptor for later syncs. */
+    /* Cache the descriptor for later syncs. */
+    enum err err = open_cached_directory(fs, dir, &directory);
     if (err != ERR_OK) {
         return err;
     }
@@ -564,9 +568,9 @@ static struct posix_fs *posix_fs_new(int directory_take, const char *path)
     fs->port = (struct fs_port){.ctx = fs, .v = &vtable};
     fs->directory = directory_take;
     for (int i = 0; i < SPARE_FDS; i++) {
-        atomic_init(&fs->reserve[i], -1);
+        atomic_init(&fs->spare_fds[i], -1);
     }
-    fill_reserve(fs);
+    refill_spare_fds(fs);
     fs->path = alloc_string(path);
     pthread_mutex_init(&fs->syncs_lock, NULL);
     queue_init(&fs->reclaimer.descriptors, SIZE_MAX, NULL, NULL);

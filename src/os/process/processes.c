@@ -81,9 +81,9 @@ static void submit_command(void *ctx, struct command command)
     struct processes *all = ctx;
     struct command *c = NEW(struct command);
     *c = command;
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     STAILQ_INSERT_TAIL(&all->commands, c, link);
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
     loop_wake(all->loop);
 }
 
@@ -180,7 +180,7 @@ static void execute_command(struct processes *all, struct command *c)
         subprocess_signal(child, c->signal);
         break;
     case COMMAND_HOLD:
-        processes_set_lock_deadline(all, child, c->until_us);
+        processes_set_hold(all, child, c->until_us);
         break;
     case COMMAND_RELEASE:
         subprocess_release(child, c->call);
@@ -192,9 +192,9 @@ static void on_wake(void *ctx)
 {
     struct processes *all = ctx;
     struct commands due = STAILQ_HEAD_INITIALIZER(due);
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     STAILQ_CONCAT(&due, &all->commands);
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
     struct command *c;
     while ((c = STAILQ_FIRST(&due)) != NULL) {
         STAILQ_REMOVE_HEAD(&due, link);
@@ -238,9 +238,9 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
 
 /* ---- leases --------------------------------------------------------------------------------- */
 
-/* Passes the earlier of the two deadlines to the supervisor and, for a cleanup command, to the
- * guardian. The caller holds all->lock. */
-static void set_deadline(struct subprocess *child)
+/* Passes the earlier of lease_until_us and hold_until_us to the supervisor and, for a cleanup
+ * command, to the guardian. The caller holds all->mutex. */
+static void publish_deadline(struct subprocess *child)
 {
     uint64_t deadline_us = process_deadline_us(child->lease_until_us, child->hold_until_us);
     supervisor_set_deadline(child->supervisor, deadline_us);
@@ -250,7 +250,7 @@ static void set_deadline(struct subprocess *child)
 }
 
 /* Returns the lease deadline, including extensions since the spawn request. The caller holds
- * all->lock. */
+ * all->mutex. */
 static uint64_t lease_deadline_us(const struct processes *all, uint64_t token,
                                   uint64_t lease_until_us)
 {
@@ -260,64 +260,64 @@ static uint64_t lease_deadline_us(const struct processes *all, uint64_t token,
 
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec)
 {
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     uint64_t until_us = lease_deadline_us(all, spec->token, spec->lease_until_us);
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
     return until_us;
 }
 
 void processes_add(struct processes *all, struct subprocess *child)
 {
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     LIST_INSERT_HEAD(&all->subprocesses, child, link);
     all->running_count++;
     uint64_t until_us = lease_deadline_us(all, child->token, child->lease_until_us);
     if (until_us != child->lease_until_us) {
         child->lease_until_us = until_us;
-        set_deadline(child);
+        publish_deadline(child);
     }
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
 }
 
 void processes_remove(struct processes *all, struct subprocess *child)
 {
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     LIST_REMOVE(child, link);
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
 }
 
 void processes_unbind(struct processes *all, struct subprocess *child)
 {
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     all->running_count--;
     child->token = child->hold_until_us = 0;
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
 }
 
-void processes_set_lock_deadline(struct processes *all, struct subprocess *child, uint64_t until_us)
+void processes_set_hold(struct processes *all, struct subprocess *child, uint64_t until_us)
 {
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     if (child->hold_until_us != 0) {
         child->hold_until_us = until_us;
-        set_deadline(child);
+        publish_deadline(child);
     }
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
 }
 
 static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
 {
     struct processes *all = ctx;
     struct subprocess *child;
-    pthread_mutex_lock(&all->lock);
+    pthread_mutex_lock(&all->mutex);
     all->token = token;
     all->lease_until_us = until_us;
     LIST_FOREACH (child, &all->subprocesses, link) {
         if (token != 0 && child->token == token) {
             child->lease_until_us = until_us;
-            set_deadline(child);
+            publish_deadline(child);
         }
     }
-    pthread_mutex_unlock(&all->lock);
+    pthread_mutex_unlock(&all->mutex);
 }
 
 /* ---- cleanup commands ------------------------------------------------------------------------ */
@@ -394,18 +394,23 @@ enum err processes_open(const struct processes_options *options, struct processe
     LIST_INIT(&all->subprocesses);
     LIST_INIT(&all->supervisors);
     STAILQ_INIT(&all->commands);
-    pthread_mutex_init(&all->lock, NULL);
+    pthread_mutex_init(&all->mutex, NULL);
     loop_on_wake(all->loop, on_wake, all);
     int errnum = thread_start(thread_main, all, &all->thread);
     if (errnum != 0) {
         loop_free(all->loop);
-        pthread_mutex_destroy(&all->lock);
+        pthread_mutex_destroy(&all->mutex);
         free(all);
         return err_format(errmsg, ERR_IO, "cannot start the process thread: %s", strerror(errnum));
     }
     pthread_setname_np(all->thread, "processes");
     *out = all;
     return ERR_OK;
+}
+
+static void sleep_one_ms(void)
+{
+    poll(NULL, 0, 1);
 }
 
 enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg)
@@ -430,7 +435,7 @@ enum err processes_lock_dir(struct processes *all, const char *data_dir, struct 
                 "look under the mk-supervisor processes that have %s open",
                 data_dir);
         }
-        poll(NULL, 0, 1);
+        sleep_one_ms();
     }
     all->lock_fd = fd;
     return ERR_OK;
@@ -450,11 +455,13 @@ static void kill_all(struct processes *all)
     for (int ms = 0; ms < TIMEOUT_MS && !LIST_EMPTY(&all->subprocesses); ms++) {
         for (child = LIST_FIRST(&all->subprocesses); child != NULL; child = next) {
             next = LIST_NEXT(child, link);
-            if (child->cleanup != NULL || subprocess_has_exited(child)) {
+            if (child->cleanup != NULL || subprocess_poll_exit(child)) {
                 subprocess_free(child);
             }
         }
-        poll(NULL, 0, LIST_EMPTY(&all->subprocesses) ? 0 : 1);
+        if (!LIST_EMPTY(&all->subprocesses)) {
+            sleep_one_ms();
+        }
     }
     while ((child = LIST_FIRST(&all->subprocesses)) != NULL) {
         subprocess_free(child);
@@ -490,7 +497,7 @@ void processes_close(struct processes *all)
         close(all->scopes_fd);
     }
     loop_free(all->loop);
-    pthread_mutex_destroy(&all->lock);
+    pthread_mutex_destroy(&all->mutex);
     free(all);
 }
 

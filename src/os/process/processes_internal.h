@@ -19,7 +19,7 @@ struct event;
 /* A pending write or wait call. */
 struct waiting_call {
     uint64_t call;
-    uint64_t at; /* stream offset at which a write completes */
+    uint64_t end_offset; /* stream offset at which a write completes */
     STAILQ_ENTRY(waiting_call) link;
 };
 STAILQ_HEAD(waiting_calls, waiting_call);
@@ -28,9 +28,9 @@ struct output_stream {
     int fd; /* -1 after EOF */
     struct event *readable;
     struct buffer buffered;
-    uint64_t begin;  /* stream offset of the buffered data */
-    uint64_t call;   /* pending read, or 0 */
-    uint64_t wanted; /* offset of the pending read */
+    uint64_t buffered_offset; /* stream offset of the buffered data */
+    uint64_t call;            /* pending read, or 0 */
+    uint64_t read_offset;     /* offset of the pending read */
 };
 
 /* A child process of a script. It is freed when it has both exited and been released, when its
@@ -54,7 +54,7 @@ struct subprocess {
     struct waiting_calls writes;
     struct waiting_calls waits;
 
-    /* Deadline state, protected by all->lock. */
+    /* Deadline state, protected by all->mutex. */
     uint64_t token; /* leadership fencing token, or 0 */
     uint64_t lease_until_us;
     uint64_t hold_until_us; /* deadline of the script's lock, or 0 */
@@ -89,7 +89,7 @@ struct processes {
     struct cleanup_markers markers; /* constant once a child has started */
     bool has_reported_unlocked;     /* SUPERVISOR_UNLOCKED_WARNING has been logged */
 
-    pthread_mutex_t lock; /* protects the remaining fields */
+    pthread_mutex_t mutex; /* protects the remaining fields */
     struct commands commands;
     struct subprocess_list subprocesses; /* modified only by the process thread */
     unsigned running_count;              /* children that have not exited */
@@ -115,7 +115,7 @@ void subprocess_release(struct subprocess *child, uint64_t call);
 /* Frees the process without completing its pending calls. */
 void subprocess_free(struct subprocess *child);
 /* Polls for the exit of the whole process tree. Used after the thread has stopped. */
-bool subprocess_has_exited(struct subprocess *child);
+bool subprocess_poll_exit(struct subprocess *child);
 
 /* ---- processes.c ----------------------------------------------------------------------------- */
 
@@ -132,8 +132,7 @@ void processes_add(struct processes *all, struct subprocess *child);
  * threads no longer use its supervisor afterward. */
 void processes_unbind(struct processes *all, struct subprocess *child);
 void processes_remove(struct processes *all, struct subprocess *child);
-/* Updates the deadline of the lock that the process runs under. */
-void processes_set_lock_deadline(struct processes *all, struct subprocess *child,
-                                 uint64_t until_us);
+/* Updates hold_until_us, unless the process does not run under a lock. */
+void processes_set_hold(struct processes *all, struct subprocess *child, uint64_t until_us);
 
 #endif

@@ -29,7 +29,7 @@ enum {
     JOBS_MAX = 2 * PROCESS_RUNNING_MAX, /* includes the cleanup commands of an exited node */
     JOB_NAME_BYTES = 32,
     WATCHDOG_INTERVAL_US = 1000000,
-    ENDING_INTERVAL_US = 5000,    /* polling interval of queued and ending jobs */
+    POLL_INTERVAL_US = 5000,      /* polling interval of queued and ending jobs */
     REPLACEMENT_DELAY_US = 20000, /* pause before a killed supervisor is replaced */
     STUCK_US = 2000000,           /* time after which a remaining process counts as unkillable */
     ACCEPT_RETRY_US = 100000,
@@ -52,15 +52,15 @@ struct job {
     char name[JOB_NAME_BYTES]; /* name of the cgroup and the record */
     int client_fd;             /* -1 if an earlier runner has started the program */
     int cgroup_fd;             /* -1: none */
-    int record_fd;             /* -1 unless the program is a cleanup command */
+    int record_fd;             /* -1 until start_job() has recorded a cleanup command */
     struct runner_request request;
-    struct packet_fds fds; /* descriptors of the request */
+    struct packet_fds fds; /* of the request: stdio, then any scopes; see close_stdio() */
     struct supervisor *supervisor;
     bool is_canceled;  /* no further messages are read */
     bool has_started;  /* STARTED has been sent, which a replaced supervisor must not repeat */
     bool is_stuck;     /* a process has survived SIGKILL */
     uint64_t ended_us; /* time of the supervisor's final event */
-    struct supervisor_event last; /* sent when JOB_ENDING is over */
+    struct supervisor_event final_event; /* sent when JOB_ENDING is over */
 };
 
 struct runner {
@@ -73,7 +73,7 @@ struct runner {
     uint64_t accept_due_us; /* end of the pause after a lack of descriptors or memory */
     struct job *jobs[JOBS_MAX];
     size_t jobs_count;
-    uint64_t last_name; /* number in the name of the latest job */
+    uint64_t last_job_number; /* number in the name of the latest job */
     uint64_t watchdog_due_us;
     uint8_t packet[RUNNER_REQUEST_BYTES_MAX];
 };
@@ -119,8 +119,8 @@ static bool is_client(const struct runner *r, int fd)
            peer.uid == r->options->client;
 }
 
-/* Creates the job's cgroup, if the runner uses cgroups, and adds its witness to *out_witness.
- * Returns 0 or an errno value. */
+/* Creates the job's cgroup, if the runner uses cgroups, and adds the descriptor from
+ * cgroup_open_witness() to *out_witness. Returns 0 or an errno value. */
 static int create_cgroup(const struct runner *r, struct job *j, struct packet_fds *out_witness)
 {
     if (r->options->cgroup_fd < 0) {
@@ -133,6 +133,14 @@ static int create_cgroup(const struct runner *r, struct job *j, struct packet_fd
     }
     out_witness->items[out_witness->count++] = fd;
     return 0;
+}
+
+static struct job *add_job(struct runner *r, enum job_state state, int client_fd)
+{
+    struct job *j = NEW(struct job);
+    *j = (struct job){.state = state, .client_fd = client_fd, .cgroup_fd = -1, .record_fd = -1};
+    r->jobs[r->jobs_count++] = j;
+    return j;
 }
 
 static void accept_job(struct runner *r)
@@ -150,12 +158,10 @@ static void accept_job(struct runner *r)
         close(fd);
         return;
     }
-    struct job *j = NEW(struct job);
-    *j = (struct job){.client_fd = fd, .cgroup_fd = -1, .record_fd = -1};
-    r->jobs[r->jobs_count++] = j;
+    struct job *j = add_job(r, JOB_GREETED, fd);
     /* A name derived from the time differs from the names that an earlier runner has used. */
-    r->last_name = max_u64(r->last_name + 1, now_us());
-    snprintf(j->name, sizeof j->name, RUNNER_JOB_PREFIX "%" PRIu64, r->last_name);
+    r->last_job_number = max_u64(r->last_job_number + 1, now_us());
+    snprintf(j->name, sizeof j->name, RUNNER_JOB_PREFIX "%" PRIu64, r->last_job_number);
     struct packet_fds witness = {0};
     int errnum = create_cgroup(r, j, &witness);
     send_greeting(fd, errnum, &witness);
@@ -176,11 +182,8 @@ static void adopt_cgroups(struct runner *r)
         const char *name = entries[i]->d_name;
         size_t size = strlen(name) + 1;
         if (r->jobs_count < JOBS_MAX && size <= JOB_NAME_BYTES) {
-            struct job *j = NEW(struct job);
-            *j = (struct job){
-                .state = JOB_ENDING, .client_fd = -1, .cgroup_fd = -1, .record_fd = -1};
+            struct job *j = add_job(r, JOB_ENDING, -1);
             memcpy(j->name, name, size);
-            r->jobs[r->jobs_count++] = j;
         }
         free(entries[i]);
     }
@@ -189,15 +192,20 @@ static void adopt_cgroups(struct runner *r)
 
 /* ---- starting -------------------------------------------------------------------------------- */
 
-/* Returns true if the program is a cleanup command. */
-static bool is_deferred(const struct job *j)
+/* A cleanup command is the only kind of program whose start is deferred. */
+static bool is_cleanup(const struct job *j)
 {
     return j->request.spec.deferral.timeout_us != 0;
 }
 
+static bool is_recorded_cleanup(const struct job *j)
+{
+    return j->record_fd >= 0;
+}
+
 static void fail_job(struct job *j, int errnum)
 {
-    j->last = (struct supervisor_event){.kind = SUPERVISOR_FAILED, .errnum = errnum};
+    j->final_event = (struct supervisor_event){.kind = SUPERVISOR_FAILED, .errnum = errnum};
     j->state = JOB_ENDING;
 }
 
@@ -220,7 +228,7 @@ static bool has_valid_fds(const struct job *j)
         }
     }
     if (j->fds.count == RUNNER_STDIO) {
-        return !is_deferred(j); /* A cleanup command requires the scopes. */
+        return !is_cleanup(j); /* A cleanup command requires the scopes. */
     }
     /* Only a memory file supports seals. */
     return fcntl(j->fds.items[RUNNER_STDIO], F_GET_SEALS) >= 0;
@@ -259,7 +267,7 @@ static void close_stdio(struct job *j)
 
 static void start_job(struct runner *r, struct job *j)
 {
-    if (is_deferred(j)) {
+    if (is_cleanup(j)) {
         j->record_fd = runner_record_create(r->options->records_fd, j->name, &j->request.spec);
         if (j->record_fd < 0) {
             fail_job(j, errno);
@@ -271,7 +279,7 @@ static void start_job(struct runner *r, struct job *j)
         return;
     }
     j->state = JOB_RUNNING;
-    if (!is_deferred(j)) { /* A cleanup command may need another supervisor. */
+    if (!is_cleanup(j)) { /* A cleanup command may need another supervisor. */
         close_stdio(j);
     }
 }
@@ -290,11 +298,11 @@ static bool is_same_cleanup(const struct job *a, const struct job *b)
  * to obtain a result. The two copies must not run at the same time. */
 static bool has_running_copy(const struct runner *r, const struct job *j)
 {
-    if (!is_deferred(j)) {
+    if (!is_cleanup(j)) {
         return false;
     }
     for (size_t i = 0; i < r->jobs_count; i++) {
-        if (r->jobs[i]->record_fd >= 0 && is_same_cleanup(r->jobs[i], j)) {
+        if (is_recorded_cleanup(r->jobs[i]) && is_same_cleanup(r->jobs[i], j)) {
             return true;
         }
     }
@@ -346,12 +354,12 @@ static void read_control(struct runner *r, struct job *j)
         supervisor_kill(j->supervisor);
         return;
     }
-    if (j->record_fd >= 0) {
+    if (is_recorded_cleanup(j)) {
         control.deadline_us = min_u64(control.deadline_us, RUNNER_TIME_MAX_US);
     }
     j->request.spec.deadline_us = control.deadline_us;
     supervisor_set_deadline(j->supervisor, control.deadline_us);
-    if (j->record_fd >= 0) {
+    if (is_recorded_cleanup(j)) {
         runner_record_set_deadline(j->record_fd, control.deadline_us);
     }
     if (control.signal != 0) {
@@ -363,7 +371,7 @@ static void read_control(struct runner *r, struct job *j)
 static bool has_time_for_cleanup(const struct job *j)
 {
     const struct supervisor_spec *spec = &j->request.spec;
-    return j->record_fd >= 0 && now_us() < spec->deadline_us + spec->deferral.timeout_us;
+    return is_recorded_cleanup(j) && now_us() < spec->deadline_us + spec->deferral.timeout_us;
 }
 
 static void mark_stuck(struct job *j)
@@ -393,7 +401,7 @@ static void read_supervisor(struct job *j)
         break;
     case SUPERVISOR_FAILED:
     case SUPERVISOR_EXITED:
-        j->last = event;
+        j->final_event = event;
         j->ended_us = now_us();
         j->state = JOB_ENDING;
         break;
@@ -401,21 +409,17 @@ static void read_supervisor(struct job *j)
 }
 
 /* Replaces the killed supervisor of a cleanup command, because the node may be gone and unable to
- * do so. Returns true if the replacement has started or a later call should try again. */
-static bool replace_supervisor(struct runner *r, struct job *j)
+ * do so. If the replacement cannot start yet, the job stays in JOB_ENDING for another attempt. */
+static void replace_supervisor(struct runner *r, struct job *j)
 {
-    if (!WIFSIGNALED(j->last.status) || !has_time_for_cleanup(j)) {
-        return false;
-    }
     cgroup_kill(j->cgroup_fd);
     /* The new attempt must not overlap with the processes of the old one. */
     if (supervisor_has_survivors(j->supervisor) || cgroup_is_populated(j->cgroup_fd)) {
-        return true;
+        return;
     }
     if (now_us() >= j->ended_us + REPLACEMENT_DELAY_US && start_supervisor(r, j)) {
         j->state = JOB_RUNNING;
     }
-    return true;
 }
 
 /* Kills the job's remaining processes, and removes its cgroup. Returns true if none remain. */
@@ -431,7 +435,8 @@ static bool destroy_processes(const struct runner *r, const struct job *j)
  * remain or its supervisor is being replaced. */
 static bool try_finish_job(struct runner *r, struct job *j)
 {
-    if (replace_supervisor(r, j)) {
+    if (WIFSIGNALED(j->final_event.status) && has_time_for_cleanup(j)) {
+        replace_supervisor(r, j);
         return false;
     }
     if (!destroy_processes(r, j)) {
@@ -440,11 +445,11 @@ static bool try_finish_job(struct runner *r, struct job *j)
         }
         return false;
     }
-    if (j->record_fd >= 0) {
+    if (is_recorded_cleanup(j)) {
         unlinkat(r->options->records_fd, j->name, 0);
     }
     packet_fds_close(&j->fds);
-    send_event(j, &j->last);
+    send_event(j, &j->final_event);
     supervisor_free(j->supervisor);
     runner_request_close(&j->request);
     close_if_open(j->record_fd);
@@ -464,7 +469,7 @@ static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out
     out[FD_SUPERVISOR] = (struct pollfd){
         .fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1, .events = POLLIN};
     if (j->state == JOB_QUEUED || (j->state == JOB_ENDING && !j->is_stuck)) {
-        return now + ENDING_INTERVAL_US;
+        return now + POLL_INTERVAL_US;
     }
     return runner_next_check_us(now, j->request.spec.deadline_us);
 }
@@ -594,18 +599,25 @@ static enum err announce_ready(const struct runner_options *o, struct errmsg *er
     return ERR_OK;
 }
 
-enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
+/* Blocks the signals that the loop polls for. Returns a descriptor for SIGTERM, or -1. */
+static int redirect_signals(void)
 {
-    static struct runner r; /* The remaining jobs end with the process. */
-    r.options = options;
     sigset_t signals;
     sigemptyset(&signals);
     sigaddset(&signals, SIGTERM);
-    r.sigterm_fd = signalfd(-1, &signals, SFD_CLOEXEC);
+    int sigterm_fd = signalfd(-1, &signals, SFD_CLOEXEC);
     /* The waker requires these two signals to be blocked as well. */
     sigaddset(&signals, SIGCHLD);
     sigaddset(&signals, SIGCONT);
     sigprocmask(SIG_BLOCK, &signals, NULL);
+    return sigterm_fd;
+}
+
+enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
+{
+    static struct runner r; /* The remaining jobs end with the process. */
+    r.options = options;
+    r.sigterm_fd = redirect_signals();
     if (r.sigterm_fd < 0 || !waker_init(&r.waker) ||
         fcntl(options->listener_fd, F_SETFL, O_NONBLOCK) != 0) {
         return err_format(errmsg, ERR_IO, "cannot open the runner's event sources: %s",

@@ -49,10 +49,10 @@ static void watch_phase(struct subprocess *child, const char *phase)
     blocked_calls_begin(child->all->options.blocked_calls, &child->watched);
 }
 
-static void call_add(struct waiting_calls *calls, uint64_t call, uint64_t at)
+static void call_add(struct waiting_calls *calls, uint64_t call, uint64_t end_offset)
 {
     struct waiting_call *c = NEW(struct waiting_call);
-    *c = (struct waiting_call){.call = call, .at = at};
+    *c = (struct waiting_call){.call = call, .end_offset = end_offset};
     STAILQ_INSERT_TAIL(calls, c, link);
 }
 
@@ -60,7 +60,7 @@ static void call_add(struct waiting_calls *calls, uint64_t call, uint64_t at)
 static uint64_t pop_ready_call(struct waiting_calls *calls, uint64_t reached)
 {
     struct waiting_call *c = STAILQ_FIRST(calls);
-    if (c == NULL || c->at > reached) {
+    if (c == NULL || c->end_offset > reached) {
         return 0;
     }
     uint64_t call = c->call;
@@ -69,10 +69,16 @@ static uint64_t pop_ready_call(struct waiting_calls *calls, uint64_t reached)
     return call;
 }
 
+/* Pops the first call. Returns 0 if there is none. */
+static uint64_t pop_call(struct waiting_calls *calls)
+{
+    return pop_ready_call(calls, UINT64_MAX);
+}
+
 static void discard_calls(struct waiting_calls *calls)
 {
     while (!STAILQ_EMPTY(calls)) {
-        pop_ready_call(calls, UINT64_MAX);
+        pop_call(calls);
     }
 }
 
@@ -80,9 +86,20 @@ static void fail_calls(struct subprocess *child, struct waiting_calls *calls, en
                        const char *message)
 {
     uint64_t call;
-    while ((call = pop_ready_call(calls, UINT64_MAX)) != 0) {
+    while ((call = pop_call(calls)) != 0) {
         reply_error(child, call, err, message);
     }
+}
+
+struct subprocess *subprocess_find(struct processes *all, uint64_t id)
+{
+    struct subprocess *child;
+    LIST_FOREACH (child, &all->subprocesses, link) {
+        if (child->id == id && !child->released) {
+            return child;
+        }
+    }
+    return NULL;
 }
 
 /* ---- stdout and stderr ----------------------------------------------------------------------- */
@@ -122,10 +139,11 @@ static void complete_read(struct subprocess *child, struct output_stream *s)
     if (s->call == 0) {
         return;
     }
-    if (s->wanted > s->begin) { /* The reader no longer needs the data before its offset. */
-        size_t done = min_u64(s->wanted - s->begin, s->buffered.size);
+    /* The reader no longer needs the data before its offset. */
+    if (s->read_offset > s->buffered_offset) {
+        size_t done = min_u64(s->read_offset - s->buffered_offset, s->buffered.size);
         buffer_consume(&s->buffered, done);
-        s->begin += done;
+        s->buffered_offset += done;
     }
     fill_stream(child, s);
     if (s->buffered.size == 0 && s->fd >= 0) {
@@ -162,7 +180,7 @@ void subprocess_read(struct subprocess *child, uint64_t call, struct process_rea
         reply_error(child, s->call, ERR_CANCELED, "superseded by another read");
     }
     s->call = call;
-    s->wanted = what.offset;
+    s->read_offset = what.offset;
     complete_read(child, s);
 }
 
@@ -170,13 +188,14 @@ void subprocess_close_output(struct subprocess *child)
 {
     struct output_stream *s = &child->streams[PROCESS_STDOUT];
     close_stream(s);
-    s->begin += s->buffered.size;
+    s->buffered_offset += s->buffered.size;
     buffer_consume(&s->buffered, s->buffered.size);
     complete_read(child, s); /* Report EOF. */
 }
 
 /* ---- stdin ----------------------------------------------------------------------------------- */
 
+/* Closes the pipe at once, and fails the pending writes. */
 static void close_input(struct subprocess *child)
 {
     if (child->input >= 0) {
@@ -369,7 +388,7 @@ static void handle_exit(struct subprocess *child, int status)
         complete_read(child, &child->streams[i]);
     }
     uint64_t call;
-    while ((call = pop_ready_call(&child->waits, UINT64_MAX)) != 0) {
+    while ((call = pop_call(&child->waits)) != 0) {
         reply_exit_status(child, call);
     }
 }
@@ -410,18 +429,7 @@ void subprocess_release(struct subprocess *child, uint64_t call)
     }
 }
 
-/* ---- startup --------------------------------------------------------------------------------- */
-
-struct subprocess *subprocess_find(struct processes *all, uint64_t id)
-{
-    struct subprocess *child;
-    LIST_FOREACH (child, &all->subprocesses, link) {
-        if (child->id == id && !child->released) {
-            return child;
-        }
-    }
-    return NULL;
-}
+/* ---- events of the supervisor ---------------------------------------------------------------- */
 
 static struct event *new_event(struct subprocess *child, int fd, short what, event_callback_fn cb)
 {
@@ -448,37 +456,43 @@ static void report_if_unlocked(struct processes *all, const struct supervisor_ev
     }
 }
 
-/* Reports a failure to execute the program. */
-static void fail_start(struct subprocess *child, const struct supervisor_event *event)
+/* Returns the error for a SUPERVISOR_FAILED event, and describes it in errmsg. */
+static enum err describe_start_failure(const struct subprocess *child,
+                                       const struct supervisor_event *event, struct errmsg *errmsg)
 {
-    struct errmsg errmsg = {""};
-    enum err e = ERR_OK;
     if (event->runner) {
-        e = err_format(&errmsg, ERR_IO,
-                       "cannot run %s as %s: cannot use the account's runner: %s; see systemctl "
-                       "status moonkeeper-runner@%s",
-                       child->program, child->user, strerror(event->errnum), child->user);
-    } else if (child->user != NULL && event->errnum == EPROTO) {
-        e = err_format(
-            &errmsg, ERR_IO,
+        return err_format(errmsg, ERR_IO,
+                          "cannot run %s as %s: cannot use the account's runner: %s; see systemctl "
+                          "status moonkeeper-runner@%s",
+                          child->program, child->user, strerror(event->errnum), child->user);
+    }
+    if (child->user != NULL && event->errnum == EPROTO) {
+        return err_format(
+            errmsg, ERR_IO,
             "cannot run %s as %s: the account's runner has rejected the request, and may "
             "be older than the node; run systemctl restart moonkeeper-runner@%s",
             child->program, child->user, child->user);
-    } else if (event->errnum == ETIME) {
+    }
+    if (event->errnum == ETIME) {
         /* The deadline has passed, and it was the earlier of those of the lease and the lock. */
         struct clock_port clock = loop_clock();
         if (clock_now_us(&clock) >= child->lease_until_us) {
-            e = err_format(&errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
-                           child->program);
-        } else {
-            e = err_format(&errmsg, ERR_FENCED, "cannot run %s: the lock was lost", child->program);
+            return err_format(errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
+                              child->program);
         }
-    } else {
-        e = supervisor_failure(event, child->program, child->cwd, &errmsg);
-        if (child->user == NULL) {
-            systemd_sandbox_add_hint(&errmsg);
-        }
+        return err_format(errmsg, ERR_FENCED, "cannot run %s: the lock was lost", child->program);
     }
+    enum err e = supervisor_failure(event, child->program, child->cwd, errmsg);
+    if (child->user == NULL) {
+        systemd_sandbox_add_hint(errmsg);
+    }
+    return e;
+}
+
+static void fail_start(struct subprocess *child, const struct supervisor_event *event)
+{
+    struct errmsg errmsg = {""};
+    enum err e = describe_start_failure(child, event, &errmsg);
     reply_error(child, child->start_call, e, errmsg.text);
     child->start_call = 0;
 }
@@ -557,7 +571,7 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
-bool subprocess_has_exited(struct subprocess *child)
+bool subprocess_poll_exit(struct subprocess *child)
 {
     struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
     while (!child->exited && supervisor_read(child->supervisor, &event)) {
@@ -568,6 +582,8 @@ bool subprocess_has_exited(struct subprocess *child)
     }
     return child->exited;
 }
+
+/* ---- startup --------------------------------------------------------------------------------- */
 
 /* Returns an unused slot in the guardian's page, or NULL. */
 static struct guardian_cleanup *find_cleanup_slot(const struct processes *all)
@@ -593,6 +609,18 @@ static _Atomic int32_t *find_proxy_slot(const struct processes *all)
     return NULL;
 }
 
+static bool is_cleanup(const struct process_spec *spec)
+{
+    return spec->cleanup.timeout_us != 0;
+}
+
+/* A program of another account is represented by a proxy (runner.h). The guardian already knows the
+ * proxy of a cleanup command from its cleanup slot. */
+static bool needs_proxy_slot(const struct process_spec *spec)
+{
+    return spec->user != NULL && !is_cleanup(spec);
+}
+
 /* Returns true if there is room for another process, including the slot that a cleanup command or a
  * proxy needs in the guardian's page. */
 static bool has_slot(const struct processes *all, const struct process_spec *spec)
@@ -600,10 +628,10 @@ static bool has_slot(const struct processes *all, const struct process_spec *spe
     if (all->running_count >= PROCESS_RUNNING_MAX) {
         return false;
     }
-    if (spec->cleanup.timeout_us != 0) {
+    if (is_cleanup(spec)) {
         return find_cleanup_slot(all) != NULL;
     }
-    return spec->user == NULL || find_proxy_slot(all) != NULL;
+    return !needs_proxy_slot(spec) || find_proxy_slot(all) != NULL;
 }
 
 static void register_cleanup(struct subprocess *child, const struct process_cleanup *cleanup)
@@ -616,6 +644,25 @@ static void register_cleanup(struct subprocess *child, const struct process_clea
     child->cleanup->timeout_us = cleanup->timeout_us;
     /* The state is written last, because it makes the guardian read the other fields. */
     child->cleanup->state = GUARDIAN_CLEANUP_PENDING;
+}
+
+/* Takes over the output pipes, and creates the events for all pipes and for the supervisor. */
+static void watch_descriptors(struct subprocess *child, const struct spawned *spawned)
+{
+    if (child->input >= 0) {
+        child->writable = new_event(child, child->input, EV_WRITE, on_writable);
+    }
+    for (int i = 0; i < PROCESS_STREAMS; i++) {
+        struct output_stream *s = &child->streams[i];
+        s->fd = spawned->output[i];
+        if (s->fd >= 0) {
+            s->readable = new_event(child, s->fd, EV_READ, on_readable);
+            event_add(s->readable, NULL);
+        }
+    }
+    child->supervisor_readable = new_event(child, supervisor_fd(child->supervisor),
+                                           EV_READ | EV_PERSIST, on_supervisor_event);
+    event_add(child->supervisor_readable, NULL);
 }
 
 static struct subprocess *new_subprocess(struct processes *all, uint64_t call, uint64_t id,
@@ -637,26 +684,13 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
                                  .token = spec->token,
                                  .lease_until_us = spec->lease_until_us,
                                  .hold_until_us = spec->hold_until_us};
-    if (spec->cleanup.timeout_us != 0) {
+    if (is_cleanup(spec)) {
         register_cleanup(child, &spec->cleanup);
     }
     watch_phase(child, "the start of");
     STAILQ_INIT(&child->writes);
     STAILQ_INIT(&child->waits);
-    if (child->input >= 0) {
-        child->writable = new_event(child, child->input, EV_WRITE, on_writable);
-    }
-    for (int i = 0; i < PROCESS_STREAMS; i++) {
-        struct output_stream *s = &child->streams[i];
-        s->fd = spawned->output[i];
-        if (s->fd >= 0) {
-            s->readable = new_event(child, s->fd, EV_READ, on_readable);
-            event_add(s->readable, NULL);
-        }
-    }
-    child->supervisor_readable = new_event(child, supervisor_fd(child->supervisor),
-                                           EV_READ | EV_PERSIST, on_supervisor_event);
-    event_add(child->supervisor_readable, NULL);
+    watch_descriptors(child, spawned);
     processes_add(all, child);
     return child;
 }
@@ -669,11 +703,10 @@ static enum err start(struct processes *all, uint64_t call, uint64_t id,
                           spec->argv[0], PROCESS_RUNNING_MAX);
     }
     char runner[PATH_MAX];
-    _Atomic int32_t *proxy = NULL;
     if (spec->user != NULL) {
         processes_runner_path(all, spec->user, runner);
-        proxy = spec->cleanup.timeout_us == 0 ? find_proxy_slot(all) : NULL;
     }
+    _Atomic int32_t *proxy = needs_proxy_slot(spec) ? find_proxy_slot(all) : NULL;
     if (proxy != NULL) {
         /* The node may crash between starting the proxy and recording its PID, so the slot is first
          * marked as in use by an unknown process. */
