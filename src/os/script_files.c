@@ -53,7 +53,7 @@ struct script_files {
     struct job_list finished;   /* jobs that await their reply */
     pthread_cond_t has_changed; /* Signals the end of a job, a lane or the port. */
     pthread_cond_t has_read;    /* A job has set is_done. Other jobs must not prolong that wait. */
-    bool is_started;            /* The first call has started reply_thread. */
+    bool has_reply_thread;      /* The first call has started reply_thread. */
     bool is_swept;    /* reply_thread has removed the temporary files of earlier processes. */
     bool is_stopped;  /* script_files_stop() has been called. */
     bool is_released; /* script_files_free() has been called. The last lane frees this object. */
@@ -101,7 +101,10 @@ static struct job *wait_for_job(struct lane *lane)
     while (!f->is_swept) { /* The sweep would remove the temporary file of a write. */
         pthread_cond_wait(&f->has_changed, &f->lock);
     }
-    while (TAILQ_EMPTY(&lane->jobs) && !f->is_stopped && wait_for(f, &lane->has_work, IDLE_MS)) {
+    while (TAILQ_EMPTY(&lane->jobs) && !f->is_stopped) {
+        if (!wait_for(f, &lane->has_work, IDLE_MS)) {
+            break;
+        }
     }
     return TAILQ_FIRST(&lane->jobs);
 }
@@ -257,10 +260,10 @@ static void *run_replies(void *ctx)
 /* Returns false, and leaves the job to the caller, if there is no room. The caller holds the lock. */
 static bool enqueue(struct script_files *f, const char *app, struct job *job)
 {
-    if (!f->is_started) {
-        f->is_started = thread_start(run_replies, f, &f->reply_thread) == 0;
+    if (!f->has_reply_thread) {
+        f->has_reply_thread = thread_start(run_replies, f, &f->reply_thread) == 0;
     }
-    struct lane *lane = f->is_started ? find_or_add_lane(f, app) : NULL;
+    struct lane *lane = f->has_reply_thread ? find_or_add_lane(f, app) : NULL;
     if (lane == NULL || lane->jobs_count == LANE_JOBS_MAX ||
         lane->size_bytes + job->data.size > LANE_BYTES_MAX) {
         return false;
@@ -377,17 +380,20 @@ void script_files_stop(struct script_files *f)
         return;
     }
     pthread_mutex_lock(&f->lock);
-    bool is_running = f->is_started && !f->is_stopped;
+    const bool must_join = f->has_reply_thread && !f->is_stopped;
     f->is_stopped = true;
     pthread_cond_broadcast(&f->has_changed);
     struct lane *lane;
     LIST_FOREACH (lane, &f->lanes, link) {
         pthread_cond_signal(&lane->has_work);
     }
-    while (is_running && f->lanes_count > 0 && wait_for(f, &f->has_changed, STOP_MS)) {
+    while (must_join && f->lanes_count > 0) {
+        if (!wait_for(f, &f->has_changed, STOP_MS)) {
+            break; /* The remaining lanes are blocked, and are abandoned. */
+        }
     }
     pthread_mutex_unlock(&f->lock);
-    if (is_running) {
+    if (must_join) {
         pthread_join(f->reply_thread, NULL);
     }
 }

@@ -25,7 +25,7 @@
 
 enum {
     STDIO = 3,
-    TIMEOUT_US = 2000000, /* killed processes normally exit within milliseconds */
+    KILL_TIMEOUT_MS = 2000, /* killed processes normally exit within milliseconds */
 };
 
 struct supervisor {
@@ -63,10 +63,19 @@ static bool is_replaced(const char *variable, const char *const *by)
     return false;
 }
 
-static void add_string(struct buffer *strings, const char *text, size_t *count)
+static void add_string(struct buffer *strings, const char *text)
 {
     buffer_add(strings, text, strlen(text) + 1);
-    *count += 1;
+}
+
+/* Appends a NULL-terminated list, which may itself be NULL. Returns the number of strings. */
+static size_t add_list(struct buffer *strings, const char *const *list)
+{
+    size_t count = 0;
+    for (; list != NULL && list[count] != NULL; count++) {
+        add_string(strings, list[count]);
+    }
+    return count;
 }
 
 static bool is_inherited(const char *variable, const struct supervisor_spec *spec)
@@ -82,21 +91,45 @@ static bool is_inherited(const char *variable, const struct supervisor_spec *spe
 }
 
 /* Appends the inherited variables, unless a runner provides them, and then the added ones. The last
- * definition of a name wins. */
-static void add_environment(struct buffer *strings, const struct supervisor_spec *spec,
-                            size_t *count)
+ * definition of a name wins. Returns the number of variables. */
+static size_t add_environment(struct buffer *strings, const struct supervisor_spec *spec)
 {
+    size_t count = 0;
     const char *const *added = spec->environment;
     for (size_t i = 0; spec->runner == NULL && environ[i] != NULL; i++) {
         if (is_inherited(environ[i], spec)) {
-            add_string(strings, environ[i], count);
+            add_string(strings, environ[i]);
+            count++;
         }
     }
     for (size_t i = 0; added[i] != NULL; i++) {
         if (!is_replaced(added[i], added + i + 1)) {
-            add_string(strings, added[i], count);
+            add_string(strings, added[i]);
+            count++;
         }
     }
+    return count;
+}
+
+/* Creates shared memory and maps it at *out. Returns the memfd. On failure, returns -1 with errno
+ * set, and *out is MAP_FAILED. */
+static int map_new_memfd(size_t size_bytes, struct supervisor_shared **out)
+{
+    *out = MAP_FAILED;
+    int fd = memfd_create("supervisor", MFD_CLOEXEC);
+    if (fd < 0) {
+        return -1;
+    }
+    if (ftruncate(fd, (off_t)size_bytes) == 0) {
+        *out = mmap(NULL, size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    }
+    if (*out == MAP_FAILED) {
+        int saved_errno = errno;
+        close(fd);
+        errno = saved_errno;
+        return -1;
+    }
+    return fd;
 }
 
 /* Writes the parameters to shared memory, which is mapped at *out. Returns the memfd, or -1. mask
@@ -120,36 +153,22 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .deferral = spec->deferral,
                                      .owner = getpid()};
     struct buffer strings = {0};
-    size_t unused = 0;
-    for (size_t i = 0; spec->argv[i] != NULL; i++) {
-        add_string(&strings, spec->argv[i], &head.arguments_count);
-    }
-    add_environment(&strings, spec, &head.environment_count);
-    for (size_t i = 0; spec->cleanup_argv != NULL && spec->cleanup_argv[i] != NULL; i++) {
-        add_string(&strings, spec->cleanup_argv[i], &head.cleanup_argc);
-    }
-    add_string(&strings, spec->cwd != NULL ? spec->cwd : "", &unused);
-    add_string(&strings, spec->runner != NULL ? spec->runner : "", &unused);
-    add_string(&strings, spec->input_path != NULL ? spec->input_path : "", &unused);
+    head.arguments_count = add_list(&strings, spec->argv);
+    head.environment_count = add_environment(&strings, spec);
+    head.cleanup_argc = add_list(&strings, spec->cleanup_argv);
+    add_string(&strings, spec->cwd != NULL ? spec->cwd : "");
+    add_string(&strings, spec->runner != NULL ? spec->runner : "");
+    add_string(&strings, spec->input_path != NULL ? spec->input_path : "");
     head.size_bytes = sizeof head + strings.size;
     if (spec->detached) {
         sigemptyset(&head.mask);
     } else {
         head.mask = *mask;
     }
-    *out = MAP_FAILED;
-    int fd = memfd_create("supervisor", MFD_CLOEXEC);
-    if (fd >= 0 && ftruncate(fd, (off_t)head.size_bytes) == 0) {
-        *out = mmap(NULL, head.size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    }
-    if (*out != MAP_FAILED) {
+    int fd = map_new_memfd(head.size_bytes, out);
+    if (fd >= 0) {
         memcpy(*out, &head, sizeof head);
         memcpy((*out)->strings, strings.data, strings.size);
-    } else if (fd >= 0) {
-        int saved_errno = errno;
-        close(fd);
-        errno = saved_errno;
-        fd = -1;
     }
     buffer_close(&strings);
     return fd;
@@ -159,7 +178,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
 
 struct spawn_args {
     const struct supervisor_spec *spec;
-    int fds[SUPERVISOR_CLEANUP_LIMIT]; /* indexed by argv position; -1: none */
+    int fds[SUPERVISOR_FDS_END]; /* indexed by argv position; -1: none */
     char *argv[SUPERVISOR_ARGUMENTS + 1];
     int helper_fd; /* -1: none */
     struct supervisor_shared *shared;
@@ -184,7 +203,7 @@ static void exec_supervisor(struct spawn_args *args)
         dup2(args->spec->stdio[i], i);
     }
     /* Clear close-on-exec for the descriptors that the arguments name. */
-    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
+    for (int i = SUPERVISOR_FDS_BEGIN; i < SUPERVISOR_FDS_END; i++) {
         fcntl(args->fds[i], F_SETFD, 0);
     }
     rlimits_restore();
@@ -193,7 +212,7 @@ static void exec_supervisor(struct spawn_args *args)
     }
     /* This binary is the fallback if the helper is missing or cannot be executed. */
     execve("/proc/self/exe", args->argv, environ);
-    args->shared->supervisor_failed = errno;
+    args->shared->supervisor_errno = errno;
     _exit(EXIT_FAILURE);
 }
 
@@ -237,7 +256,7 @@ static uint64_t cleanup_limit_us(const struct supervisor_spec *spec)
 static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
                               struct supervisor_shared *shared)
 {
-    char numbers[SUPERVISOR_CLEANUP_LIMIT][16], limit[24];
+    char numbers[SUPERVISOR_FDS_END][16], limit[24];
     struct spawn_args args = {
         .spec = spec,
         .fds = {[SUPERVISOR_OWNER] = socket_fd,
@@ -247,7 +266,7 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
                 [SUPERVISOR_CGROUP] = spec->cgroup_fd != NULL ? *spec->cgroup_fd : -1},
         .argv = {(char *)(uintptr_t)supervisor_name},
         .shared = shared};
-    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
+    for (int i = SUPERVISOR_FDS_BEGIN; i < SUPERVISOR_FDS_END; i++) {
         snprintf(numbers[i], sizeof numbers[i], "%d", args.fds[i]);
         args.argv[i] = numbers[i];
     }
@@ -259,10 +278,10 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
     if (args.helper_fd >= 0) {
         close(args.helper_fd);
     }
-    int failed = pid > 0 ? shared->supervisor_failed : 0;
-    if (failed != 0) {
+    int exec_errno = pid > 0 ? shared->supervisor_errno : 0;
+    if (exec_errno != 0) {
         waitpid(pid, NULL, 0);
-        errno = failed;
+        errno = exec_errno;
         return -1;
     }
     return pid;
@@ -305,7 +324,7 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
     struct supervisor *s = NEW(struct supervisor);
     *s = (struct supervisor){.fd = -1,
                              .witness_fd = -1,
-                             .timeout_ms = spec->never_waits ? 0 : TIMEOUT_US / 1000,
+                             .timeout_ms = spec->never_waits ? 0 : KILL_TIMEOUT_MS,
                              .shared = MAP_FAILED,
                              .all = all,
                              .has_cleanup = spec->cleanup_argv != NULL};
@@ -390,64 +409,6 @@ static void wait_for_orphans(const struct supervisor *s, struct supervisor_event
     process_name(orphans.found, event->name);
 }
 
-/* Reads the start of a file and returns its size, or 0 on failure. The last byte of out is left
- * unchanged, so a zeroed buffer stays terminated. */
-static size_t read_prefix(const char *path, char *out, size_t capacity)
-{
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    ssize_t got = fd >= 0 ? read(fd, out, capacity - 1) : 0;
-    if (fd >= 0) {
-        close(fd);
-    }
-    return got > 0 ? (size_t)got : 0;
-}
-
-bool supervisor_is_running_as(pid_t pid)
-{
-    char name[PROCESS_NAME_MAX];
-    process_name(pid, name);
-    return strcmp(name, supervisor_name) == 0;
-}
-
-uint64_t supervisor_cleanup_limit_us(pid_t pid)
-{
-    char path[64], arguments[256] = "";
-    snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
-    size_t size = read_prefix(path, arguments, sizeof arguments), at = 0;
-    /* Skip the arguments that precede the limit. Each ends with a NUL. */
-    for (int i = 0; i < SUPERVISOR_CLEANUP_LIMIT && at < size; i++) {
-        at += strlen(arguments + at) + 1;
-    }
-    bool has_limit = strcmp(arguments, supervisor_name) == 0 && at < size;
-    return has_limit ? strtoull(arguments + at, NULL, 10) : 0;
-}
-
-/* Identifies a supervisor by its command line. Until it calls exec, it has the command line of the
- * node, which is also that of the calling guardian. */
-static bool is_supervisor(pid_t pid)
-{
-    char path[64], theirs[256] = "", ours[256] = "";
-    snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
-    size_t size = read_prefix(path, theirs, sizeof theirs);
-    return strcmp(theirs, supervisor_name) == 0 ||
-           (size == read_prefix("/proc/self/cmdline", ours, sizeof ours) &&
-            memcmp(theirs, ours, size) == 0);
-}
-
-static void kill_unless_supervisor(void *ctx, pid_t pid)
-{
-    (void)ctx;
-    if (!is_supervisor(pid)) {
-        kill(pid, SIGKILL);
-        process_kill_descendants(pid);
-    }
-}
-
-void supervisor_kill_node_orphans(pid_t node)
-{
-    process_each_child(node, kill_unless_supervisor, NULL);
-}
-
 /* Sends SIGCONT in case the supervisor was stopped. */
 static void wake(const struct supervisor *s)
 {
@@ -477,15 +438,25 @@ static bool reap_after_kill(const struct supervisor *s)
     return true;
 }
 
-/* Marks the supervisor as ended, and reaps the monitor unless it is waiting to run cleanup_argv. */
-static void reap(struct supervisor *s, bool was_killed)
+/* Handles a socket that has closed without a final event, which means that the supervisor was killed.
+ * Cleans up after it, and puts a final event in s->last. */
+static void end_after_kill(struct supervisor *s)
 {
     wake(s);
-    if (was_killed) {
-        if (reap_after_kill(s)) {
-            s->pid = 0;
-        }
-    } else if (!s->has_cleanup) {
+    if (reap_after_kill(s)) {
+        s->pid = 0;
+    }
+    s->ended = true;
+    s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
+    wait_for_orphans(s, &s->last);
+}
+
+/* Handles a final event. Reaps the monitor, unless it is waiting to run cleanup_argv. */
+static void end_after_final_event(struct supervisor *s)
+{
+    s->is_unconfirmed = false;
+    wake(s);
+    if (!s->has_cleanup) {
         waitpid(s->pid, NULL, 0);
         s->pid = 0;
     }
@@ -499,7 +470,8 @@ static ssize_t receive_event(struct supervisor *s)
     ssize_t got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
     /* Before its program starts, a proxy sends one byte with the witness of the cgroup. EMSGSIZE
      * means that this process had no descriptor left for the witness. */
-    if (got == 1 || (got < 0 && errno == EMSGSIZE)) {
+    const bool is_witness = got == 1 || (got < 0 && errno == EMSGSIZE);
+    if (is_witness) {
         s->is_unconfirmed = true;
         s->witness_fd = fds.count > 0 ? fds.items[0] : -1;
         got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
@@ -515,13 +487,9 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
             return false;
         }
         if (got != (ssize_t)sizeof s->last) {
-            /* The socket has closed without a final event, so the supervisor was killed. */
-            reap(s, true);
-            s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
-            wait_for_orphans(s, &s->last);
+            end_after_kill(s);
         } else if (s->last.kind == SUPERVISOR_EXITED || s->last.kind == SUPERVISOR_FAILED) {
-            s->is_unconfirmed = false;
-            reap(s, false);
+            end_after_final_event(s);
         }
     }
     *out = s->last;
@@ -533,8 +501,8 @@ bool supervisor_has_survivors(struct supervisor *s)
     if (s->is_unconfirmed && cgroup_is_removed(s->witness_fd)) {
         s->is_unconfirmed = false;
     }
-    /* A pid in the final event means that wait_for_orphans() has given up. */
-    return s->is_unconfirmed || (s->last.pid != 0 && supervisor_kill_orphans(s->all));
+    const bool has_left_orphans = s->last.pid != 0; /* wait_for_orphans() has given up */
+    return s->is_unconfirmed || (has_left_orphans && supervisor_kill_orphans(s->all));
 }
 
 void supervisor_signal(struct supervisor *s, int number)

@@ -13,7 +13,7 @@
  * moonkeeper` and can clean up. */
 extern const char supervisor_name[];
 
-/* Positions in argv. The arguments before SUPERVISOR_CLEANUP_LIMIT are descriptor numbers. */
+/* Positions in argv. */
 enum {
     SUPERVISOR_OWNER = 1,
     SUPERVISOR_SHARED,
@@ -23,6 +23,8 @@ enum {
     SUPERVISOR_CLEANUP_LIMIT, /* see supervisor_cleanup_limit_us() */
     SUPERVISOR_ARGUMENTS
 };
+/* The half-open range of the arguments that are descriptor numbers. */
+enum { SUPERVISOR_FDS_BEGIN = SUPERVISOR_OWNER, SUPERVISOR_FDS_END = SUPERVISOR_CLEANUP_LIMIT };
 
 /* Time after which a process counts as unkillable. Killed processes normally exit within
  * milliseconds. */
@@ -52,7 +54,7 @@ struct supervisor_shared {
     pid_t owner;
     sigset_t mask; /* the program's signal mask */
     /* errno from executing the supervisor and the program, respectively; 0 on success. */
-    _Atomic int supervisor_failed, failed;
+    _Atomic int supervisor_errno, program_errno;
     atomic_bool failed_at_cwd;
     atomic_bool is_monitor_ready;   /* the program may start */
     _Atomic int memory_lock_failed; /* the monitor's result of memory_lock() */

@@ -37,9 +37,8 @@ enum { RESTART_DELAY_US = 1000000 }; /* gives descendants time to exit before a 
 enum { OOM_SCORE_INCREMENT = 500, OOM_SCORE_MAX = 1000 };
 static const char oom_score_path[] = "/proc/self/oom_score_adj";
 
-/* The program's stdio is saved in descriptors 3 to 5, and its cgroup in the next one; see
- * detach_from_owner(). */
-enum { STDIO = 3, CGROUP_FD = 2 * STDIO };
+/* The program's stdio and cgroup are saved in these descriptors; see detach_from_owner(). */
+enum { STDIO_COUNT = 3, SAVED_STDIO_FD = 3, CGROUP_FD = SAVED_STDIO_FD + STDIO_COUNT };
 
 struct supervisor_state {
     struct supervisor_shared *shared;
@@ -48,17 +47,17 @@ struct supervisor_state {
     int cgroup_fd;      /* -1: none */
     char oom_score[24]; /* the program's oom_score_adj; empty: inherited */
     struct waker waker;
-    pid_t monitor;       /* original parent */
-    int tty_signal;      /* pending terminal signal, or 0 */
-    pid_t program;       /* 0 after exit */
-    uint64_t exited_us;  /* time of the program's exit */
-    bool terminating;    /* termination requested; do not restart */
-    bool has_left_owner; /* detach_from_owner() has run */
-    bool canceled;       /* the owner canceled or exited */
-    uint64_t stop_by_us; /* SIGKILL time for leftover processes; UINT64_MAX if unset */
-    uint64_t killed_us;  /* 0: not yet */
+    pid_t monitor;        /* original parent */
+    int tty_signal;       /* pending terminal signal, or 0 */
+    pid_t program;        /* 0 after exit */
+    uint64_t exited_us;   /* time of the program's exit */
+    bool terminating;     /* termination requested; do not restart */
+    bool has_saved_stdio; /* detach_from_owner() has run */
+    bool canceled;        /* the owner canceled or exited */
+    uint64_t stop_by_us;  /* SIGKILL time for leftover processes; UINT64_MAX if unset */
+    uint64_t killed_us;   /* time of the first SIGKILL to the tree; 0: not yet */
     bool stuck_reported;
-    struct supervisor_event last; /* the final event, which is filled in along the way */
+    struct supervisor_event exit_event; /* filled in along the way, and sent by report_exit() */
 };
 
 static uint64_t now_us(void)
@@ -92,7 +91,7 @@ static void save_tty_signal(struct supervisor_state *s)
 /* Reports an error from the child of vfork(), and exits. */
 static void fail_child(const struct supervisor_state *s, int errnum)
 {
-    s->shared->failed = errnum;
+    s->shared->program_errno = errnum;
     _exit(EXIT_FAILURE);
 }
 
@@ -152,8 +151,8 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
         setpgid(0, 0);
     }
     /* At a restart, the standard descriptors are those that detach_from_owner() has saved. */
-    for (int i = 0; s->has_left_owner && i < STDIO; i++) {
-        if (dup2(STDIO + i, i) < 0) {
+    for (int i = 0; s->has_saved_stdio && i < STDIO_COUNT; i++) {
+        if (dup2(SAVED_STDIO_FD + i, i) < 0) {
             close(i);
         }
     }
@@ -209,7 +208,7 @@ static pid_t spawn_child(const struct supervisor_state *s)
     int saved_errno = errno;
     char nothing;
     close(fds[1]);
-    ssize_t got = read(fds[0], &nothing, 1);
+    ssize_t got = read(fds[0], &nothing, 1); /* Nothing is written, so this waits for EOF. */
     (void)got;
     close(fds[0]);
     errno = saved_errno;
@@ -241,10 +240,10 @@ static bool start_program(struct supervisor_state *s)
     s->shared->has_started = true;
     struct supervisor_event event = {
         .kind = SUPERVISOR_STARTED, .pid = s->program, .errnum = s->shared->memory_lock_failed};
-    int failed = s->program < 0 ? errno : s->shared->failed;
-    if (failed != 0) {
+    int start_errno = s->program < 0 ? errno : s->shared->program_errno;
+    if (start_errno != 0) {
         event = (struct supervisor_event){
-            .kind = SUPERVISOR_FAILED, .errnum = failed, .cwd = s->shared->failed_at_cwd};
+            .kind = SUPERVISOR_FAILED, .errnum = start_errno, .cwd = s->shared->failed_at_cwd};
         waitpid(s->program, NULL, 0);
     } else if (s->tty_signal != 0) {
         kill(s->program, s->tty_signal);
@@ -264,9 +263,9 @@ static bool reap(struct supervisor_state *s)
         if (pid == s->program) {
             s->program = 0;
             s->exited_us = now_us();
-            s->last.status = status;
+            s->exit_event.status = status;
             if (s->shared->is_expired && WIFSIGNALED(status)) {
-                s->last.expired = true;
+                s->exit_event.expired = true;
             }
         }
     }
@@ -375,21 +374,21 @@ static bool should_restart(const struct supervisor_state *s)
 /* Restarts the program. If that fails, for example during an upgrade, the restart is retried. */
 static void restart_program(struct supervisor_state *s)
 {
-    s->shared->failed = 0;
+    s->shared->program_errno = 0;
     s->program = spawn_child(s);
     if (s->program < 0) {
         s->program = 0;
         s->exited_us = now_us();
-    } else if (s->shared->failed == 0) {
+    } else if (s->shared->program_errno == 0) {
         send_event(s, &(struct supervisor_event){.kind = SUPERVISOR_STARTED, .pid = s->program});
     }
 }
 
 static void name_leftover(void *ctx, pid_t pid)
 {
-    struct supervisor_event *last = ctx;
-    if (last->name[0] == 0) {
-        process_name(pid, last->name);
+    struct supervisor_event *exit_event = ctx;
+    if (exit_event->name[0] == 0) {
+        process_name(pid, exit_event->name);
     }
 }
 
@@ -398,7 +397,7 @@ static void name_leftover(void *ctx, pid_t pid)
 static void stop_leftovers(struct supervisor_state *s, uint64_t now)
 {
     if (!s->terminating) {
-        process_each_descendant(getpid(), name_leftover, &s->last);
+        process_each_descendant(getpid(), name_leftover, &s->exit_event);
     }
     s->stop_by_us = now + s->shared->stop_us;
     signal_all(s->shared->stop_signal);
@@ -420,6 +419,12 @@ static uint64_t handle_leftovers(struct supervisor_state *s, uint64_t now)
     return s->program == 0 ? s->exited_us + RESTART_DELAY_US : UINT64_MAX;
 }
 
+/* Returns true if the program has exited and will not be restarted. */
+static bool has_ended_for_good(const struct supervisor_state *s)
+{
+    return s->program == 0 && !should_restart(s);
+}
+
 /* Enforces the deadline and the requests of the owner until no descendant remains. */
 static void supervise(struct supervisor_state *s)
 {
@@ -429,9 +434,8 @@ static void supervise(struct supervisor_state *s)
             s->canceled = true;
         }
         uint64_t now = now_us(), deadline_us = supervisor_shared_deadline_us(s->shared);
-        /* The deadline is not the cause of the exit if the program has already ended for good. */
-        if (now >= deadline_us && (s->program != 0 || should_restart(s))) {
-            s->last.expired = true;
+        if (now >= deadline_us && !has_ended_for_good(s)) {
+            s->exit_event.expired = true;
         }
         const uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
         uint64_t wake_us = end_us;
@@ -446,7 +450,7 @@ static void supervise(struct supervisor_state *s)
     }
     /* The monitor may have killed the descendants of a program that was about to be restarted. */
     if (s->shared->is_expired && should_restart(s)) {
-        s->last.expired = true;
+        s->exit_event.expired = true;
     }
     s->shared->has_processes = false;
 }
@@ -502,9 +506,9 @@ static bool map_shared(struct supervisor_state *s, int fd)
 static void detach_from_owner(struct supervisor_state *s, int lock_fd)
 {
     /* First copy these descriptors above the numbers that are overwritten before they are used. */
-    int stdio[STDIO];
-    for (int i = 0; i < STDIO; i++) {
-        stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
+    int stdio[STDIO_COUNT];
+    for (int i = 0; i < STDIO_COUNT; i++) {
+        stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, CGROUP_FD) : -1;
     }
     int cgroup_fd = fcntl(s->cgroup_fd, F_DUPFD_CLOEXEC, CGROUP_FD + 1);
     setsid();
@@ -513,16 +517,16 @@ static void detach_from_owner(struct supervisor_state *s, int lock_fd)
         close(STDOUT_FILENO);
     }
     dup2(s->waker.fd, STDERR_FILENO);
-    for (int i = 0; i < STDIO; i++) {
-        if (dup3(stdio[i], STDIO + i, O_CLOEXEC) < 0) {
-            close(STDIO + i);
+    for (int i = 0; i < STDIO_COUNT; i++) {
+        if (dup3(stdio[i], SAVED_STDIO_FD + i, O_CLOEXEC) < 0) {
+            close(SAVED_STDIO_FD + i);
         }
     }
     s->cgroup_fd = dup3(cgroup_fd, CGROUP_FD, O_CLOEXEC);
     close_range(s->cgroup_fd >= 0 ? CGROUP_FD + 1 : CGROUP_FD, ~0u, 0);
     s->owner_fd = STDIN_FILENO;
     s->waker.fd = STDERR_FILENO;
-    s->has_left_owner = true;
+    s->has_saved_stdio = true;
 }
 
 /* Waits for the owner to finish cleanup, and executes cleanup_argv if the owner dies first. */
@@ -542,7 +546,7 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
         return;
     }
     /* All descriptors are closed, so these become stdin, stdout and stderr. */
-    for (int i = 0; i < STDIO; i++) {
+    for (int i = 0; i < STDIO_COUNT; i++) {
         open("/dev/null", O_RDWR);
     }
     sigemptyset(&none);
@@ -557,7 +561,7 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
 static void report_exit(const struct supervisor_state *s)
 {
     if (getppid() == s->monitor) {
-        send_event(s, &s->last);
+        send_event(s, &s->exit_event);
         kill(s->monitor, SIGCONT); /* A stopped monitor would delay cleanup commands. */
         if (s->cleanup_argv[0] != NULL) {
             /* Without events, poll() waits for the hangup. All signals are blocked, so nothing
@@ -594,8 +598,8 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
                                             .deferral = s->shared->deferral};
     int status =
         supervisor_run_deferred(&command, &marker, s->owner_fd) ? EXIT_SUCCESS : EXIT_FAILURE;
-    s->last.status = W_EXITCODE(status, 0);
-    send_event(s, &s->last);
+    s->exit_event.status = W_EXITCODE(status, 0);
+    send_event(s, &s->exit_event);
     return status;
 }
 
@@ -650,24 +654,33 @@ static int run_monitored(struct supervisor_state *s, int scopes_fd, int lock_fd)
     return EXIT_SUCCESS;
 }
 
+static void send_input_failure(const struct supervisor_state *s, int errnum)
+{
+    send_event(
+        s, &(struct supervisor_event){.kind = SUPERVISOR_FAILED, .input = true, .errnum = errnum});
+}
+
 /* Replaces stdin with the input file. On failure, sends the final event and returns false. Also
  * returns false if the owner is about to kill this process. */
 static bool redirect_input(const struct supervisor_state *s)
 {
-    struct supervisor_event failure = {.kind = SUPERVISOR_FAILED, .input = true};
+    enum { WRONG_FILE_TYPE = 0 }; /* see supervisor_event.input */
     struct stat info;
     /* Without O_NONBLOCK, opening a FIFO would wait for a writer. */
     const int fd = open(s->input_path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_NOCTTY);
     if (fd < 0 || fstat(fd, &info) != 0 || fcntl(fd, F_SETFL, 0) != 0 ||
         dup2(fd, STDIN_FILENO) < 0) {
-        failure.errnum = errno == ELOOP ? 0 : errno; /* A symbolic link has the wrong type. */
-    } else if (S_ISREG(info.st_mode)) {
-        close(fd);
-        /* supervisor_kill() clears the same flag. If it came first, it sends SIGKILL. */
-        return atomic_exchange(&s->shared->is_opening_input, false);
+        const bool is_symbolic_link = errno == ELOOP;
+        send_input_failure(s, is_symbolic_link ? WRONG_FILE_TYPE : errno);
+        return false;
     }
-    send_event(s, &failure);
-    return false;
+    if (!S_ISREG(info.st_mode)) {
+        send_input_failure(s, WRONG_FILE_TYPE);
+        return false;
+    }
+    close(fd);
+    /* supervisor_kill() clears the same flag. If it came first, it sends SIGKILL. */
+    return atomic_exchange(&s->shared->is_opening_input, false);
 }
 
 static int parse_fd(const char *number)
@@ -684,7 +697,7 @@ static int run(char **argv)
                                  .cgroup_fd = parse_fd(argv[SUPERVISOR_CGROUP]),
                                  .monitor = getpid(),
                                  .stop_by_us = UINT64_MAX,
-                                 .last = {.kind = SUPERVISOR_EXITED}};
+                                 .exit_event = {.kind = SUPERVISOR_EXITED}};
     prctl(PR_SET_NAME, supervisor_name);
     prctl(PR_SET_PDEATHSIG, SIGCONT);
     signal(SIGCHLD, SIG_DFL); /* waitpid() does not work if SIGCHLD is ignored. */
