@@ -15,6 +15,7 @@
 #include "wire/writer.h"
 
 enum { US_PER_MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX_BYTES = 4096 };
+enum { DURATION_MS_MAX = 1000000000 };
 
 _Static_assert(TARGET_NODES_MAX == 32, "the message in parse_node_count() states this limit");
 _Static_assert(TARGET_SCRIPTS_MAX == 16, "the message in parse_scripts() states this limit");
@@ -77,9 +78,7 @@ static void parse_probability(struct parser *p, void *out)
     *(double *)out = value;
 }
 
-/* Parses {min, max} or a single number, given in milliseconds, and stores the range in
- * microseconds. out points to a field X_min_us of struct target_options, which X_max_us directly
- * follows. */
+/* Parses {min, max} or a single number, given in milliseconds, into a struct target_range. */
 static void parse_duration_range(struct parser *p, void *out)
 {
     static const char expected[] = "{ min, max } in ms";
@@ -91,12 +90,13 @@ static void parse_duration_range(struct parser *p, void *out)
     } else {
         min = max = read_f64(&p->r);
     }
-    if (check_read(p, expected) && !(min >= 0 && min <= max && max <= 1e9)) {
+    if (check_read(p, expected) && !(min >= 0 && min <= max && max <= DURATION_MS_MAX)) {
         fail(p, expected);
     }
     if (p->err == ERR_OK) {
-        ((uint64_t *)out)[0] = (uint64_t)(min * US_PER_MS);
-        ((uint64_t *)out)[1] = (uint64_t)(max * US_PER_MS);
+        struct target_range *range = out;
+        range->min_us = (uint64_t)(min * US_PER_MS);
+        range->max_us = (uint64_t)(max * US_PER_MS);
     }
 }
 
@@ -112,15 +112,18 @@ static void parse_network(struct parser *p, void *out)
 {
     static const struct {
         const char *name;
-        uint64_t min_us, max_us; /* one-way latency */
-    } presets[] = {{"lan", 50, 250}, {"cloud", 500, 1500}, {"wan", 10 * US_PER_MS, 20 * US_PER_MS}};
+        struct target_range latency;
+    } presets[] = {
+        {"lan", {.min_us = 50, .max_us = 250}},
+        {"cloud", {.min_us = 500, .max_us = 1500}},
+        {"wan", {.min_us = 10 * US_PER_MS, .max_us = 20 * US_PER_MS}},
+    };
     (void)out;
     struct bytes name = read_str_or_bin(&p->r, NAME_MAX_BYTES);
     for (size_t i = 0; i < sizeof presets / sizeof presets[0]; i++) {
         if (bytes_is(name, presets[i].name)) {
             if (!p->has_latency) {
-                p->o->latency_min_us = presets[i].min_us;
-                p->o->latency_max_us = presets[i].max_us;
+                p->o->latency = presets[i].latency;
             }
             return;
         }
@@ -154,33 +157,40 @@ static void check_lua_path(struct parser *p, const char *lua_path)
     }
 }
 
-static void parse_script(struct parser *p)
+static const char script_expected[] =
+    "a list of files, or of { script = file, name = text, config = table, lua_path = text }";
+
+static void parse_script_fields(struct parser *p, struct target_script *s)
 {
-    static const char expected[] =
-        "a list of files, or of { script = file, name = text, config = table, lua_path = text }";
-    struct target_script *s = &p->o->scripts[p->o->scripts_count++];
-    if (reader_peek(&p->r) != WIRE_MAP) {
-        s->path = parse_text(p, PATH_MAX_BYTES, expected);
-    } else {
-        uint32_t count = read_map(&p->r);
-        for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
-            struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
-            if (bytes_is(key, "script") && s->path == NULL) {
-                s->path = parse_text(p, PATH_MAX_BYTES, expected);
-            } else if (bytes_is(key, "name") && s->name == NULL) {
-                s->name = parse_text(p, NAME_MAX_BYTES, expected);
-            } else if (bytes_is(key, "lua_path") && s->lua_path == NULL) {
-                s->lua_path = parse_text(p, PATH_MAX_BYTES, expected);
-                check_lua_path(p, s->lua_path);
-            } else if (bytes_is(key, "config")) {
-                buffer_add_bytes(&s->config, read_raw(&p->r));
-            } else {
-                fail(p, expected);
-            }
+    uint32_t count = read_map(&p->r);
+    for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
+        struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
+        if (bytes_is(key, "script") && s->path == NULL) {
+            s->path = parse_text(p, PATH_MAX_BYTES, script_expected);
+        } else if (bytes_is(key, "name") && s->name == NULL) {
+            s->name = parse_text(p, NAME_MAX_BYTES, script_expected);
+        } else if (bytes_is(key, "lua_path") && s->lua_path == NULL) {
+            s->lua_path = parse_text(p, PATH_MAX_BYTES, script_expected);
+            check_lua_path(p, s->lua_path);
+        } else if (bytes_is(key, "config")) {
+            buffer_add_bytes(&s->config, read_raw(&p->r));
+        } else {
+            fail(p, script_expected);
         }
     }
+}
+
+/* Parses a file name or a table, and adds the script to the options. */
+static void parse_script(struct parser *p)
+{
+    struct target_script *s = &p->o->scripts[p->o->scripts_count++];
+    if (reader_peek(&p->r) == WIRE_MAP) {
+        parse_script_fields(p, s);
+    } else {
+        s->path = parse_text(p, PATH_MAX_BYTES, script_expected);
+    }
     if (s->path == NULL) {
-        fail(p, expected);
+        fail(p, script_expected);
     } else if (s->name == NULL) {
         char name[SCRIPT_NAME_MAX];
         script_default_name(s->path, name);
@@ -375,10 +385,8 @@ static struct target_options defaults(uint64_t seed)
     return (struct target_options){
         .nodes = 3,
         .seed = seed,
-        .latency_min_us = 1 * US_PER_MS,
-        .latency_max_us = 3 * US_PER_MS,
-        .reorder_min_us = 5 * US_PER_MS,
-        .reorder_max_us = 50 * US_PER_MS,
+        .latency = {.min_us = 1 * US_PER_MS, .max_us = 3 * US_PER_MS},
+        .reorder_delay = {.min_us = 5 * US_PER_MS, .max_us = 50 * US_PER_MS},
     };
 }
 
@@ -438,11 +446,11 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
         {"mode", skip_mode, NULL},
         {"seed", parse_count, &out->seed},
         {"network", parse_network, NULL},
-        {"latency_ms", parse_latency, &out->latency_min_us},
+        {"latency_ms", parse_latency, &out->latency},
         {"loss", parse_probability, &out->loss},
         {"duplicate", parse_probability, &out->duplicate},
         {"reorder", parse_probability, &out->reorder},
-        {"reorder_ms", parse_duration_range, &out->reorder_min_us},
+        {"reorder_ms", parse_duration_range, &out->reorder_delay},
         {"scripts", parse_scripts, NULL},
         {"config", parse_config, NULL},
         {"logs", parse_logs, NULL},

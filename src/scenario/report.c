@@ -197,6 +197,19 @@ static void add_block(struct buffer *out, const char *title, const struct buffer
     }
 }
 
+/* Appends a line with the seed of a failure. A single real run has none. */
+static void add_seed_line(const struct suite_case *c, const struct scenario_result *failure,
+                          const struct report_style *style, struct buffer *out)
+{
+    if (c->runs > 1) {
+        buffer_add_format(out, "%*sfailed with ", INDENT, "");
+        add_failed_seeds(c, out);
+        buffer_add_format(out, "; showing seed %" PRIu64 "\n", failure->seed);
+    } else if (!style->real) {
+        buffer_add_format(out, "%*sseed %" PRIu64 "\n", INDENT, "", failure->seed);
+    }
+}
+
 static void add_failure(const struct suite_case *c, const struct scenario_result *failure,
                         const struct report_style *style, struct buffer *out)
 {
@@ -216,40 +229,32 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
     if (!is_search) {
         add_block(out, "recent events (seconds, node, event)", &failure->timeline);
     }
-    buffer_add_format(out, "\n%*s", INDENT, "");
-    if (!is_search && c->runs > 1) {
-        buffer_add_format(out, "failed with ");
-        add_failed_seeds(c, out);
-        buffer_add_format(out, "; showing seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
-    } else if (!is_search && !style->real) {
-        buffer_add_format(out, "seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
+    buffer_add_u8(out, '\n');
+    if (!is_search) {
+        add_seed_line(c, failure, style, out);
     }
-    buffer_add_format(out, "to reproduce: ");
+    buffer_add_format(out, "%*sto reproduce: ", INDENT, "");
     report_rerun(c, failure, style, out);
     buffer_add_format(out, "\n\n");
 }
 
-void report_case(const struct suite *s, const struct suite_case *c,
-                 const struct report_style *style, struct buffer *out)
+static void add_failed_case(const struct suite_case *c, const struct report_style *style,
+                            struct buffer *out)
 {
-    const bool is_first_in_file = c == s->cases || c[-1].file != c->file;
-    if (is_first_in_file) {
-        buffer_add_format(out, "%s\n", c->file->path);
-    }
-    const char *name = suite_case_definition(c)->name;
-    if (c->failed > 0) {
-        buffer_add_format(out, "  %sFAIL%s  %s\n", color_code(style, RED), color_code(style, PLAIN),
-                          name);
-        for (uint32_t i = 0; i < c->failures_count; i++) {
-            if (c->failures_count > 1) {
-                buffer_add_format(out, "%*sfailure %u of %u\n", INDENT, "", i + 1,
-                                  c->failures_count);
-            }
-            add_failure(c, &c->failures[i], style, out);
+    buffer_add_format(out, "  %sFAIL%s  %s\n", color_code(style, RED), color_code(style, PLAIN),
+                      suite_case_definition(c)->name);
+    for (uint32_t i = 0; i < c->failures_count; i++) {
+        if (c->failures_count > 1) {
+            buffer_add_format(out, "%*sfailure %u of %u\n", INDENT, "", i + 1, c->failures_count);
         }
-        add_indented(out, INDENT, buffer_bytes(&c->notes));
-        return;
+        add_failure(c, &c->failures[i], style, out);
     }
+}
+
+static void add_passed_or_skipped_case(const struct suite_case *c, const struct report_style *style,
+                                       struct buffer *out)
+{
+    const char *name = suite_case_definition(c)->name;
     bool skipped = c->skipped > 0;
     buffer_add_format(out, "  %s%s%s  %-*s  %s", color_code(style, skipped ? YELLOW : GREEN),
                       skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, name,
@@ -265,6 +270,20 @@ void report_case(const struct suite *s, const struct suite_case *c,
     buffer_add_format(out, "%s\n", color_code(style, PLAIN));
     if (style->shows_output) {
         add_indented(out, INDENT, buffer_bytes(&c->first_result.log));
+    }
+}
+
+void report_case(const struct suite *s, const struct suite_case *c,
+                 const struct report_style *style, struct buffer *out)
+{
+    const bool is_first_in_file = c == s->cases || c[-1].file != c->file;
+    if (is_first_in_file) {
+        buffer_add_format(out, "%s\n", c->file->path);
+    }
+    if (c->failed > 0) {
+        add_failed_case(c, style, out);
+    } else {
+        add_passed_or_skipped_case(c, style, out);
     }
     add_indented(out, INDENT, buffer_bytes(&c->notes));
 }
@@ -352,7 +371,7 @@ static void add_yaml_line(void *ctx, struct bytes line)
 
 /* Appends a YAML literal block. Omits the white space at the start of the text, which would require
  * an indentation indicator that prove cannot read. Leaves text empty for the next block. */
-static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
+static void add_yaml_take(struct buffer *out, const char *key, struct buffer *text)
 {
     struct buffer plain = {0};
     add_sanitized(&plain, buffer_bytes(text));
@@ -385,9 +404,9 @@ static void add_tap_failures(const struct suite_case *c, const struct report_sty
     struct buffer text = {0};
     buffer_add_format(out, "\n  ---\n");
     report_message(first, &text);
-    add_yaml(out, "message", &text);
+    add_yaml_take(out, "message", &text);
     buffer_add_bytes(&text, buffer_bytes(&first->faults));
-    add_yaml(out, "faults", &text);
+    add_yaml_take(out, "faults", &text);
     if (!style->real) {
         buffer_add_format(out, "  seed: %" PRIu64 "\n", first->seed);
     }
@@ -397,15 +416,15 @@ static void add_tap_failures(const struct suite_case *c, const struct report_sty
         buffer_add_format(out, "\"\n");
     }
     report_rerun(c, first, style, &text);
-    add_yaml(out, "rerun", &text);
+    add_yaml_take(out, "rerun", &text);
     for (uint32_t i = 1; i < c->failures_count; i++) {
         add_failure_summary(c, &c->failures[i], style, &text);
     }
-    add_yaml(out, "other_failures", &text);
+    add_yaml_take(out, "other_failures", &text);
     buffer_add_bytes(&text, buffer_bytes(&first->log));
-    add_yaml(out, "log", &text);
+    add_yaml_take(out, "log", &text);
     buffer_add_bytes(&text, buffer_bytes(&first->timeline));
-    add_yaml(out, "timeline", &text);
+    add_yaml_take(out, "timeline", &text);
     buffer_add_format(out, "  ...\n");
 }
 

@@ -108,11 +108,16 @@ static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
     return true;
 }
 
-/* If shares_prefix is true, the runs of each seed branch from one trunk. */
-static enum err run_batch(struct batch *b, bool shares_prefix, struct errmsg *errmsg)
+/* How the runs of a batch are executed. */
+enum batch_mode {
+    BATCH_SINGLES,
+    BATCH_BRANCHES, /* the runs of each seed branch from one trunk */
+};
+
+static enum err run_batch(struct batch *b, enum batch_mode mode, struct errmsg *errmsg)
 {
     for (uint64_t i = 0; i < b->count; i++) {
-        if (shares_prefix) {
+        if (mode == BATCH_BRANCHES) {
             add_to_trunk(b, &b->runs[i]);
         } else {
             b->singles[b->singles_count++] = i;
@@ -148,10 +153,8 @@ static void batch_close(struct batch *b)
     free(b->runs);
 }
 
-/* Executes the list of {seed, schedule} at an absolute index. The caller must close *out. On
- * failure, pushes a message and returns false instead. [-0, +0 or +1, m] */
-static bool execute_batch(lua_State *L, int list, bool shares_prefix,
-                          const struct search_options *o, struct batch *out)
+/* Initializes a batch from the list of {seed, schedule} at an absolute index. [-0, +0, m] */
+static void read_batch(lua_State *L, int list, const struct search_options *o, struct batch *out)
 {
     *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
     /* The extra element avoids allocations of size 0 for an empty list. */
@@ -170,8 +173,16 @@ static bool execute_batch(lua_State *L, int list, bool shares_prefix,
         out->runs[i].schedule = lua_tostring(L, -1);
         lua_pop(L, 3);
     }
+}
+
+/* Executes the list of {seed, schedule} at an absolute index. The caller must close *out. On
+ * failure, pushes a message and returns false instead. [-0, +0 or +1, m] */
+static bool execute_batch(lua_State *L, int list, enum batch_mode mode,
+                          const struct search_options *o, struct batch *out)
+{
+    read_batch(L, list, o, out);
     struct errmsg errmsg = {""};
-    if (run_batch(out, shares_prefix, &errmsg) != ERR_OK) {
+    if (run_batch(out, mode, &errmsg) != ERR_OK) {
         batch_close(out);
         lua_pushstring(L, errmsg.text);
         return false;
@@ -187,7 +198,7 @@ static const struct search_options *get_options(lua_State *L)
 }
 
 /* Sets the field `report` of the table on top, unless the test never explored. [-0, +0, m] */
-static void set_report(lua_State *L, struct bytes report)
+static void set_report_field(lua_State *L, struct bytes report)
 {
     struct errmsg ignored;
     if (report.size > 0 && value_decode(L, report, NULL, &ignored) == ERR_OK) {
@@ -207,14 +218,15 @@ static void push_result(lua_State *L, struct scenario_result *result)
     lua_setfield(L, -2, "message");
     lua_pushstring(L, buffer_text(&result->faults));
     lua_setfield(L, -2, "faults");
-    set_report(L, buffer_bytes(&result->exploration));
+    set_report_field(L, buffer_bytes(&result->exploration));
 }
 
 /* execute(requests, shares_prefix) -> results */
 static int runner_execute(lua_State *L)
 {
     struct batch batch;
-    if (!execute_batch(L, 1, lua_toboolean(L, 2), get_options(L), &batch)) {
+    const enum batch_mode mode = lua_toboolean(L, 2) ? BATCH_BRANCHES : BATCH_SINGLES;
+    if (!execute_batch(L, 1, mode, get_options(L), &batch)) {
         return lua_error(L);
     }
     lua_newtable(L);
@@ -254,7 +266,7 @@ static void push_runner(lua_State *L, int options)
         lua_pushinteger(L, (lua_Integer)o->runs_max);
         lua_setfield(L, -2, "runs_max");
     }
-    set_report(L, o->report);
+    set_report_field(L, o->report);
 }
 
 /* ---- the search ------------------------------------------------------------------------------ */
@@ -300,7 +312,7 @@ static void recall_failure(lua_State *L, struct batch *b, uint64_t i)
 static void report_failures(lua_State *L, const struct search_options *o)
 {
     struct batch batch;
-    if (!execute_batch(L, lua_gettop(L), false, o, &batch)) {
+    if (!execute_batch(L, lua_gettop(L), BATCH_SINGLES, o, &batch)) {
         lua_error(L);
         return;
     }

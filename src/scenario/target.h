@@ -50,16 +50,21 @@ struct target_log {
     uint32_t count;
 };
 
+/* A range of durations that includes both ends. */
+struct target_range {
+    uint64_t min_us, max_us;
+};
+
 /* Validated t.cluster{...} options with defaults applied. Owns all its strings and buffers. */
 struct target_options {
     uint32_t nodes;  /* initial members, all voters: 1..nodes */
     uint32_t spares; /* extra hosts for c:add(), numbered from nodes + 1 */
     uint64_t seed;
-    uint64_t latency_min_us, latency_max_us; /* one-way; added by the proxies in real mode */
-    double loss, duplicate, reorder;         /* probability per frame */
-    uint64_t reorder_min_us, reorder_max_us; /* extra delay of a reordered frame */
-    struct buffer settings;                  /* configuration overrides, as Lua source */
-    struct node_options node;                /* effective node options */
+    struct target_range latency;       /* one-way; added by the proxies in real mode */
+    double loss, duplicate, reorder;   /* probability per frame */
+    struct target_range reorder_delay; /* extra delay of a reordered frame */
+    struct buffer settings;            /* configuration overrides, as Lua source */
+    struct node_options node;          /* effective node options */
     struct script_limits script_limits;
     bool event_history;
     struct target_script scripts[TARGET_SCRIPTS_MAX];

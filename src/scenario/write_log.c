@@ -5,7 +5,9 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node.h"
+#include "scenario/target.h"
 #include "store/inline_disk.h"
 #include "store/store.h"
 
@@ -92,4 +94,15 @@ enum err write_log(const struct write_log *w, struct errmsg *errmsg)
     /* A write that has neither failed nor completed is waiting for space. */
     return err_format(errmsg, ERR_NO_SPACE, "cannot write the log of %s: no space left",
                       node->name);
+}
+
+uint64_t write_log_highest_term(const struct target_log *logs, uint32_t logs_count)
+{
+    uint64_t term = 0;
+    for (uint32_t i = 0; i < logs_count; i++) {
+        if (logs[i].count > 0) {
+            term = max_u64(term, logs[i].terms[logs[i].count - 1]);
+        }
+    }
+    return term;
 }

@@ -21,6 +21,10 @@ struct write_log {
     uint64_t term; /* current term, >= the last entry's term; no vote is recorded */
 };
 
+struct target_log;
+/* Returns the highest term in any of the logs, or 0 if all of them are empty. */
+uint64_t write_log_highest_term(const struct target_log *logs, uint32_t logs_count);
+
 /* Writes the log synchronously. Errors: IO, NO_SPACE, or any error from store_open(). */
 enum err write_log(const struct write_log *w, struct errmsg *errmsg);
 

@@ -31,20 +31,21 @@ static void on_started(void *ctx, const struct node_reply *reply)
     test_request_reply_buffer(request, &out);
 }
 
-/* cluster_start [cluster, node or nil] -> true. nil starts the initial members that are down. */
-void action_start(struct test_request *request)
+static void start_named_node(struct test_request *request)
 {
     struct target *t = request->cluster->target;
-    if (!test_request_next_is_nil(request)) {
-        request->node = test_request_next_node(request);
-        if (request->node == 0) {
-            test_request_fail(request, ERR_INVALID, "no such node");
-            return;
-        }
-        request->waiting = 1;
-        t->vtable->start(t, request->node, on_started, request);
+    request->node = test_request_next_node(request);
+    if (request->node == 0) {
+        test_request_fail(request, ERR_INVALID, "no such node");
         return;
     }
+    request->waiting = 1;
+    t->vtable->start(t, request->node, on_started, request);
+}
+
+static void start_initial_members(struct test_request *request)
+{
+    struct target *t = request->cluster->target;
     request->waiting = 1; /* prevents completion until all starts are issued */
     for (uint32_t node = 1; node <= request->cluster->options.nodes; node++) {
         if (!t->vtable->alive(t, node)) {
@@ -53,6 +54,16 @@ void action_start(struct test_request *request)
         }
     }
     on_started(request, &(struct node_reply){.err = ERR_OK});
+}
+
+/* cluster_start [cluster, node or nil] -> true. nil starts the initial members that are down. */
+void action_start(struct test_request *request)
+{
+    if (test_request_next_is_nil(request)) {
+        start_initial_members(request);
+    } else {
+        start_named_node(request);
+    }
 }
 
 /* cluster_stop [cluster, node] */

@@ -28,13 +28,13 @@ struct real_check {
     struct target_real *target;
     node_reply_fn reply;
     void *ctx;
-    bool last;    /* the test ends with this check, so the nodes stay down */
-    bool aborted; /* the cluster is being closed */
+    bool ends_test; /* the nodes stay down afterward */
+    bool aborted;   /* the cluster is being closed */
     bool was_running[TARGET_NODES_MAX];
     struct reported_status statuses[TARGET_NODES_MAX];
     uint32_t pending;                   /* outstanding replies */
     void (*next)(struct real_check *c); /* called when all replies have arrived */
-    char verdict[512];                  /* first violation, or empty */
+    char violation[512];                /* the first one found, or empty */
 };
 
 /* Context of one outstanding reply. */
@@ -46,10 +46,10 @@ struct step {
 __attribute__((format(printf, 2, 3))) static void record_violation(struct real_check *c,
                                                                    const char *format, ...)
 {
-    if (c->verdict[0] == 0) {
+    if (c->violation[0] == 0) {
         va_list args;
         va_start(args, format);
-        vsnprintf(c->verdict, sizeof c->verdict, format, args);
+        vsnprintf(c->violation, sizeof c->violation, format, args);
         va_end(args);
     }
 }
@@ -60,16 +60,23 @@ static void finish(struct real_check *c)
     struct node_reply reply = {.err = ERR_OK};
     if (c->aborted) {
         reply.err = ERR_SHUTDOWN;
-    } else if (c->verdict[0] != 0) {
-        reply = (struct node_reply){.err = ERR_REJECTED, .message = c->verdict};
+    } else if (c->violation[0] != 0) {
+        reply = (struct node_reply){.err = ERR_REJECTED, .message = c->violation};
     }
     c->target->stage->wake_driver = true;
     c->reply(c->ctx, &reply);
     free(c);
 }
 
-/* Each phase starts with pending = 1 and ends with a call of this function, so that a synchronous
- * reply cannot complete the phase early. */
+/* The phase itself counts as one step, which the caller completes after it has sent all requests, so
+ * that a synchronous reply cannot end the phase early. */
+static void begin_phase(struct real_check *c, void (*next)(struct real_check *c))
+{
+    c->pending = 1;
+    c->next = next;
+}
+
+/* Continues with the next phase if this was the last pending step. May free c. */
 static void complete_step(struct real_check *c)
 {
     c->pending--;
@@ -89,6 +96,13 @@ static struct step *begin_step(struct real_check *c, uint32_t node)
     *s = (struct step){.check = c, .node = node};
     c->pending++;
     return s;
+}
+
+static void complete_step_take(struct step *s)
+{
+    struct real_check *c = s->check;
+    free(s);
+    complete_step(c);
 }
 
 /* ---- log checks ------------------------------------------------------------------------------ */
@@ -293,17 +307,14 @@ static void on_started(void *ctx, const struct node_reply *reply)
         record_violation(s->check, "cannot restart n%u: %s", s->node,
                          reply->message != NULL ? reply->message : err_message(reply->err));
     }
-    struct real_check *c = s->check;
-    free(s);
-    complete_step(c);
+    complete_step_take(s);
 }
 
 static void restart_nodes(struct real_check *c)
 {
-    c->pending = 1;
-    c->next = finish;
+    begin_phase(c, finish);
     for (uint32_t i = 0; i < c->target->nodes; i++) {
-        if (c->was_running[i] && !c->last) {
+        if (c->was_running[i] && !c->ends_test) {
             host_start(&c->target->hosts[i], on_started, begin_step(c, i + 1));
         }
     }
@@ -326,14 +337,12 @@ static void on_stopped(void *ctx, const struct node_reply *reply)
         record_violation(c, "cannot stop n%u: %s", s->node,
                          reply->message != NULL ? reply->message : err_message(reply->err));
     }
-    free(s);
-    complete_step(c);
+    complete_step_take(s);
 }
 
-static void stop_all(struct real_check *c)
+static void stop_nodes(struct real_check *c)
 {
-    c->pending = 1;
-    c->next = on_all_stopped;
+    begin_phase(c, on_all_stopped);
     for (uint32_t i = 0; i < c->target->nodes; i++) {
         /* A removed node can exit while its status is being read. The host reports other exits. */
         c->was_running[i] &= c->target->hosts[i].state == HOST_UP;
@@ -351,8 +360,7 @@ static void on_status(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         read_status(reply->result, &c->statuses[s->node - 1]);
     }
-    free(s);
-    complete_step(c);
+    complete_step_take(s);
 }
 
 void target_real_check(struct target *target, const char *rule, bool last, node_reply_fn reply,
@@ -370,9 +378,9 @@ void target_real_check(struct target *target, const char *rule, bool last, node_
         return;
     }
     struct real_check *c = NEW(struct real_check);
-    *c = (struct real_check){
-        .target = t, .reply = reply, .ctx = ctx, .last = last, .pending = 1, .next = stop_all};
+    *c = (struct real_check){.target = t, .reply = reply, .ctx = ctx, .ends_test = last};
     t->check = c;
+    begin_phase(c, stop_nodes);
     for (uint32_t node = 1; node <= t->nodes; node++) {
         struct host *h = &t->hosts[node - 1];
         c->was_running[node - 1] = h->state == HOST_UP;

@@ -85,9 +85,9 @@ static void await_node(struct host *h)
 static void node_reaped(struct host *h)
 {
     h->pid = 0;
-    h->crashing = false;
-    if (h->restarting) {
-        h->restarting = false;
+    const bool restarts = h->pending_crash == CRASH_NODE_AND_RESTART;
+    h->pending_crash = CRASH_NONE;
+    if (restarts) {
         kill(child_pid(h->guardian), SIGHUP);
         await_node(h);
     } else {
@@ -100,8 +100,7 @@ static void on_node_exited(void *ctx)
 {
     struct host *h = ctx;
     detach_node(h);
-    /* A crash of the whole host is completed by on_guardian_exited(). */
-    if (h->crashing && !h->off) {
+    if (h->pending_crash == CRASH_NODE || h->pending_crash == CRASH_NODE_AND_RESTART) {
         loop_timer_set(h->timer, 0); /* poll until the guardian reaps the zombie */
     } else if (h->state == HOST_UP) {
         h->state = HOST_CRASHED;
@@ -233,7 +232,7 @@ static void poll_startup(struct host *h)
 static void on_timer(void *ctx)
 {
     struct host *h = ctx;
-    if (h->crashing) {
+    if (h->pending_crash != CRASH_NONE) {
         const bool awaits_reaping = kill(h->pid, 0) == 0;
         if (awaits_reaping) {
             loop_timer_set(h->timer, POLL_INTERVAL_US);
@@ -267,19 +266,20 @@ static void on_guardian_exited(void *ctx, int status)
 {
     struct host *h = ctx;
     enum host_state before = h->state;
-    bool killed = h->crashing;
+    const bool was_killed = h->pending_crash != CRASH_NONE;
     /* A node that the cluster rejects during startup fails the start request instead. */
-    bool rejected = before != HOST_STARTING && is_exit_expected(h);
-    bool planned = rejected || (WIFEXITED(status) && WEXITSTATUS(status) == 0);
+    const bool was_rejected = before != HOST_STARTING && is_exit_expected(h);
+    const bool has_succeeded = WIFEXITED(status) && WEXITSTATUS(status) == 0;
     child_free(h->guardian);
     h->guardian = NULL;
     detach_node(h);
     loop_timer_stop(h->timer);
     h->state = HOST_DOWN;
     h->pid = 0;
-    h->crashing = h->restarting = h->unexpected_exit = false;
-    if (killed || planned) {
-        target_real_note(h->target, h->node, killed ? "host powered off" : "stopped");
+    h->pending_crash = CRASH_NONE;
+    h->unexpected_exit = false;
+    if (was_killed || was_rejected || has_succeeded) {
+        target_real_note(h->target, h->node, was_killed ? "host powered off" : "stopped");
         complete_request(h, ERR_OK, NULL);
     } else if (h->reply != NULL) {
         complete_request(h, last_error_code(h), last_error_message(h));
@@ -364,16 +364,16 @@ void host_crash(struct host *h, const struct target_crash *how, node_reply_fn re
     if (!begin_request(h, reply, ctx)) {
         return;
     }
-    h->crashing = true;
     if (how->host) {
+        h->pending_crash = CRASH_HOST;
         h->off = true;
         /* cut first, since a power loss does not close connections */
         target_real_set_cuts(h->target);
         target_real_note(h->target, h->node, "SIGKILL to guardian and node");
         kill(child_pid(h->guardian), SIGKILL);
     } else {
+        h->pending_crash = how->auto_restart ? CRASH_NODE_AND_RESTART : CRASH_NODE;
         target_real_note(h->target, h->node, "SIGKILL");
-        h->restarting = how->auto_restart;
     }
     if (h->pid > 0) {
         /* A host crash completes when the guardian exits. By then, the node must have released
@@ -393,6 +393,18 @@ void host_pause(struct host *h, bool paused)
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
+static enum err reserve_ports(struct host *h, struct errmsg *errmsg)
+{
+    struct address *const addresses[] = {&h->peer, &h->client, &h->http};
+    for (size_t i = 0; i < sizeof addresses / sizeof addresses[0]; i++) {
+        enum err e = address_reserve(addresses[i], &h->reserved[i], errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return ERR_OK;
+}
+
 enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct errmsg *errmsg)
 {
     h->target = t;
@@ -408,15 +420,7 @@ enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct 
     if (e != ERR_OK) {
         return e;
     }
-    e = address_reserve(&h->peer, &h->reserved[0], errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = address_reserve(&h->client, &h->reserved[1], errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = address_reserve(&h->http, &h->reserved[2], errmsg);
+    e = reserve_ports(h, errmsg);
     if (e != ERR_OK) {
         return e;
     }

@@ -47,6 +47,14 @@ enum host_state {
     HOST_STOPPING, /* graceful shutdown in progress */
 };
 
+/* What a pending crash request has killed. */
+enum host_crash_kind {
+    CRASH_NONE,
+    CRASH_NODE,             /* completed by node_reaped() */
+    CRASH_NODE_AND_RESTART, /* likewise, and the node then starts again */
+    CRASH_HOST,             /* the guardian too; completed by on_guardian_exited() */
+};
+
 /* The host of one node. */
 struct host {
     struct target_real *target;
@@ -63,9 +71,8 @@ struct host {
     bool ever_up; /* the node has run, so its directory has a log to check */
     bool wiped;   /* peers may reject the node, causing it to exit */
     bool paused;
-    bool off;             /* powered off; all links are blocked */
-    bool crashing;        /* SIGKILL was sent, and the crash request has not completed yet */
-    bool restarting;      /* while crashing: restart the node afterward */
+    bool off; /* powered off; all links are blocked */
+    enum host_crash_kind pending_crash;
     bool unexpected_exit; /* the node has exited on its own, which has not been reported yet */
     struct child *guardian;
     pid_t pid;                   /* node PID until reaped, or 0 */

@@ -209,19 +209,28 @@ static void update_backpressure(struct lane *l)
     }
 }
 
+/* Writes queued frames until the socket is full. Returns false if the receiver has disconnected. */
+static bool write_queue(struct lane *l)
+{
+    if (l->blocked) {
+        return true;
+    }
+    enum err e = frame_queue_write(&l->queue, l->to->fd);
+    if (e == ERR_BUSY) {
+        l->blocked = true;
+        event_add(l->to->writable, NULL);
+        return true;
+    }
+    return e == ERR_OK;
+}
+
 /* Forwards the frames that are due. The receiver of l is the sender of the opposite lane. */
 static void flush_lane(struct lane *l, struct lane *opposite)
 {
     if (l->relay->connected && !is_cut(l) && !opposite->closed) {
         release_due(l);
-        if (!l->blocked) {
-            enum err e = frame_queue_write(&l->queue, l->to->fd);
-            if (e == ERR_BUSY) {
-                l->blocked = true;
-                event_add(l->to->writable, NULL);
-            } else if (e != ERR_OK) { /* the receiver has disconnected */
-                opposite->closed = true;
-            }
+        if (!write_queue(l)) {
+            opposite->closed = true;
         }
     }
     update_backpressure(l);
@@ -306,7 +315,7 @@ static void init_lane(struct relay *r, struct lane *l, struct endpoint *from, st
 
 /* Starts to connect to the target, unless that has been done already. While the link is cut, it is
  * left to proxy_cut(). On failure, frees r and returns false. */
-static bool connect_target(struct relay *r)
+static bool connect_or_close(struct relay *r)
 {
     const struct proxy *p = r->proxy;
     if (r->target.fd >= 0 || p->cut_forward || p->cut_reverse) {
@@ -335,7 +344,7 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
     event_add(r->client.readable, NULL);
     TAILQ_INSERT_TAIL(&p->relays, r, entry);
     p->relays_count++;
-    connect_target(r);
+    connect_or_close(r);
 }
 
 /* ---- the proxy ------------------------------------------------------------------------------ */
@@ -393,7 +402,7 @@ void proxy_cut(struct proxy *p, bool forward, bool reverse)
     struct relay *next;
     for (struct relay *r = TAILQ_FIRST(&p->relays); r != NULL; r = next) {
         next = TAILQ_NEXT(r, entry);
-        if (connect_target(r)) {
+        if (connect_or_close(r)) {
             flush_or_close(r);
         }
     }

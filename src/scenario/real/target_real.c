@@ -10,7 +10,6 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "base/min.h"
 #include "net/http/client.h"
 #include "os/posix_fs.h"
 #include "os/script_files.h"
@@ -323,13 +322,13 @@ static enum err open_proxies(struct target_real *t, uint64_t seed, struct errmsg
 {
     const struct target_options *o = t->options;
     const struct link_quality quality = {
-        .latency_min_us = o->latency_min_us,
-        .latency_max_us = o->latency_max_us,
+        .latency_min_us = o->latency.min_us,
+        .latency_max_us = o->latency.max_us,
         .loss = o->loss,
         .duplicate = o->duplicate,
         .reorder = o->reorder,
-        .reorder_min_us = o->reorder_min_us,
-        .reorder_max_us = o->reorder_max_us,
+        .reorder_min_us = o->reorder_delay.min_us,
+        .reorder_max_us = o->reorder_delay.max_us,
     };
     struct rng rng;
     rng_seed(&rng, seed);
@@ -348,18 +347,12 @@ static enum err open_proxies(struct target_real *t, uint64_t seed, struct errmsg
     return ERR_OK;
 }
 
-/* Writes the initial logs to the data directories. */
+/* Writes the initial logs. All nodes start in the highest term found in any log. */
 static enum err write_logs(struct target_real *t, struct errmsg *errmsg)
 {
     struct membership members;
     target_real_membership(t, &members);
-    uint64_t term = 0; /* all nodes start in the highest term */
-    for (uint32_t i = 0; i < t->nodes; i++) {
-        const struct target_log *log = &t->options->logs[i];
-        if (log->count > 0) {
-            term = max_u64(term, log->terms[log->count - 1]);
-        }
-    }
+    const uint64_t term = write_log_highest_term(t->options->logs, t->nodes);
     if (term == 0) { /* The test has specified no logs. */
         return ERR_OK;
     }
@@ -433,7 +426,7 @@ static enum err real_open(struct stage *stage, const struct target_options *opti
     rng_seed(&t->rng, ~options->seed); /* The proxies' seeds derive from the seed itself. */
     snprintf(t->directory, sizeof t->directory, "%s/moonkeeper-XXXXXX", s->directory);
     /* The timeline counts from the creation of the stage, not of this cluster. */
-    uint64_t now_us = clock_now_us(&s->clock) - s->started_us;
+    uint64_t now_us = target_real_now_us(t);
     t->timeline = real_timeline_new(clock_wall_ms(&s->clock) - (int64_t)(now_us / 1000));
     LIST_INSERT_HEAD(&s->targets, t, link);
     enum err e = open_resources(t, errmsg);
@@ -471,7 +464,7 @@ static void stage_run(struct stage *stage, uint64_t until_us)
     } while (!s->wake_driver && stage_now_us(stage) < until_us);
 }
 
-static void real_stage_interrupt(struct stage *stage)
+static void stage_interrupt(struct stage *stage)
 {
     ((struct stage_real *)stage)->wake_driver = true;
 }
@@ -480,7 +473,7 @@ static const struct stage_vtable stage_vtable = {
     .free = stage_free,
     .now_us = stage_now_us,
     .run = stage_run,
-    .interrupt = real_stage_interrupt,
+    .interrupt = stage_interrupt,
     .open = real_open,
 };
 

@@ -16,11 +16,13 @@ struct stage_sim {
     LIST_HEAD(, target_sim) targets;
 };
 
+enum await_kind { AWAIT_START, AWAIT_STOP };
+
 /* A pending wait for a process to start or stop. */
 struct await {
     LIST_ENTRY(await) link;
     uint32_t host; /* 0-based, like all host indexes of the simulator: node - 1 */
-    bool start;    /* false for a stop */
+    enum await_kind kind;
     node_reply_fn reply;
     void *ctx;
 };

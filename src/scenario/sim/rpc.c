@@ -22,6 +22,7 @@ static void send_result(node_reply_fn reply, void *ctx, struct buffer *out)
 
 /* ---- client methods -------------------------------------------------------------------------- */
 
+/* A client call or an eval whose reply is pending. */
 struct call {
     struct target_sim *target;
     node_reply_fn reply;
@@ -70,23 +71,17 @@ static enum err control_state(struct control_call *call)
     raft_id leader = raft_leader(core);
     bool is_leader = raft_role(core) == RAFT_LEADER;
     write_map(call->out, leader != 0 ? 7 : 6);
-    write_text(call->out, "role");
-    write_text(call->out, raft_role_name(raft_role(core)));
-    write_text(call->out, "term");
-    write_u64(call->out, term);
+    write_text_field(call->out, "role", raft_role_name(raft_role(core)));
+    write_u64_field(call->out, "term", term);
     if (leader != 0) {
-        write_text(call->out, "leader");
-        write_u64(call->out, leader);
+        write_u64_field(call->out, "leader", leader);
     }
-    write_text(call->out, "ready");
     /* A leader is ready once it has committed an entry of its own term. */
-    write_bool(call->out, is_leader && raft_term_at(core, raft_commit_index(core)) == term);
-    write_text(call->out, "commit_index");
-    write_u64(call->out, raft_commit_index(core));
-    write_text(call->out, "last_applied");
-    write_u64(call->out, node_last_applied(call->node));
-    write_text(call->out, "last_index");
-    write_u64(call->out, raft_last_index(core));
+    write_bool_field(call->out, "ready",
+                     is_leader && raft_term_at(core, raft_commit_index(core)) == term);
+    write_u64_field(call->out, "commit_index", raft_commit_index(core));
+    write_u64_field(call->out, "last_applied", node_last_applied(call->node));
+    write_u64_field(call->out, "last_index", raft_last_index(core));
     return ERR_OK;
 }
 
@@ -105,16 +100,13 @@ static enum err control_log(struct control_call *call)
         entry_decode(body, &e) != ERR_OK) {
         /* The term is known even if the entry is no longer cached. */
         write_map(call->out, 1);
-        write_text(call->out, "term");
-        write_u64(call->out, term);
+        write_u64_field(call->out, "term", term);
         return ERR_OK;
     }
     struct bytes command = node_test_entry_command(&e);
     write_map(call->out, command.data != NULL ? 3 : 2);
-    write_text(call->out, "term");
-    write_u64(call->out, term);
-    write_text(call->out, "kind");
-    write_text(call->out, node_entry_kind_name(&e));
+    write_u64_field(call->out, "term", term);
+    write_text_field(call->out, "kind", node_entry_kind_name(&e));
     if (command.data != NULL) {
         write_text(call->out, "bytes");
         write_bin(call->out, command);
@@ -127,11 +119,9 @@ static enum err control_vote(struct control_call *call)
     struct raft_status status;
     raft_status(node_raft(call->node), &status);
     write_map(call->out, status.vote != 0 ? 2 : 1);
-    write_text(call->out, "term");
-    write_u64(call->out, status.term);
+    write_u64_field(call->out, "term", status.term);
     if (status.vote != 0) {
-        write_text(call->out, "voted_for");
-        write_u64(call->out, status.vote);
+        write_u64_field(call->out, "voted_for", status.vote);
     }
     return ERR_OK;
 }
@@ -218,44 +208,51 @@ static enum err control_metrics(struct control_call *call)
     return ERR_OK;
 }
 
-static const struct {
+static const struct control_method {
     const char *name;
     enum err (*invoke)(struct control_call *call);
-    bool mutates; /* modifies the node */
+    bool modifies_node;
 } control_methods[] = {
-    {"state", control_state, false},      {"log", control_log, false},
-    {"vote", control_vote, false},        {"applied", control_applied, false},
-    {"campaign", control_campaign, true}, {"submit", control_submit, true},
-    {"metrics", control_metrics, false},
+    {.name = "state", .invoke = control_state},
+    {.name = "log", .invoke = control_log},
+    {.name = "vote", .invoke = control_vote},
+    {.name = "applied", .invoke = control_applied},
+    {.name = "campaign", .invoke = control_campaign, .modifies_node = true},
+    {.name = "submit", .invoke = control_submit, .modifies_node = true},
+    {.name = "metrics", .invoke = control_metrics},
 };
 
-static enum err invoke(struct control_call *call, size_t method_index)
+static const struct control_method *find_control_method(const char *name)
+{
+    for (size_t i = 0; i < sizeof control_methods / sizeof control_methods[0]; i++) {
+        if (strcmp(name, control_methods[i].name) == 0) {
+            return &control_methods[i];
+        }
+    }
+    return NULL;
+}
+
+static enum err invoke(const struct control_method *method, struct control_call *call)
 {
     struct sim_process *p = call->process;
-    if (!control_methods[method_index].mutates) {
-        return control_methods[method_index].invoke(call);
+    if (!method->modifies_node) {
+        return method->invoke(call);
     }
     if (sim_process_paused(p)) {
         call->message = "the node is paused";
         return ERR_TIMEOUT;
     }
-    enum err err = control_methods[method_index].invoke(call);
+    enum err err = method->invoke(call);
     sim_process_after_event(p);
     return err;
 }
 
-struct eval {
-    struct target_sim *target;
-    node_reply_fn reply;
-    void *ctx;
-};
-
 static void on_evaluated(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct eval *e = ctx;
-    e->target->stage->wake_driver = true;
-    e->reply(e->ctx, &(struct node_reply){.err = err, .message = message, .result = results});
-    free(e);
+    struct call *c = ctx;
+    c->target->stage->wake_driver = true;
+    c->reply(c->ctx, &(struct node_reply){.err = err, .message = message, .result = results});
+    free(c);
 }
 
 /* Runs the method "eval". params is at the first of `count` values: the source and its arguments. */
@@ -272,12 +269,12 @@ static void evaluate(struct target_sim *t, struct sim_process *p, struct reader 
     for (uint32_t i = 1; i < count; i++) {
         write_raw(&args, read_raw(params));
     }
-    struct eval *e = NEW(struct eval);
-    *e = (struct eval){.target = t, .reply = reply, .ctx = ctx};
+    struct call *c = NEW(struct call);
+    *c = (struct call){.target = t, .reply = reply, .ctx = ctx};
     const struct script_eval eval = {
-        .source = source, .args = buffer_bytes(&args), .done = on_evaluated, .ctx = e};
+        .source = source, .args = buffer_bytes(&args), .done = on_evaluated, .ctx = c};
     if (!sim_process_eval(p, &eval)) {
-        free(e);
+        free(c);
         fail(reply, ctx, ERR_UNREACHABLE, "node is not running");
     }
     buffer_close(&args);
@@ -298,22 +295,21 @@ void target_sim_control(struct target *target, uint32_t node, const char *method
         evaluate(t, p, &r, count, reply, ctx);
         return;
     }
-    for (size_t i = 0; i < sizeof control_methods / sizeof control_methods[0]; i++) {
-        if (strcmp(method, control_methods[i].name) == 0) {
-            struct buffer out = {0};
-            struct control_call call = {
-                .target = t, .process = p, .node = sim_process_node(p), .params = &r, .out = &out};
-            enum err err = invoke(&call, i);
-            if (err == ERR_OK) {
-                send_result(reply, ctx, &out);
-            } else {
-                buffer_close(&out);
-                fail(reply, ctx, err, call.message);
-            }
-            return;
-        }
+    const struct control_method *found = find_control_method(method);
+    if (found == NULL) {
+        fail(reply, ctx, ERR_INVALID, "unknown control method");
+        return;
     }
-    fail(reply, ctx, ERR_INVALID, "unknown control method");
+    struct buffer out = {0};
+    struct control_call call = {
+        .target = t, .process = p, .node = sim_process_node(p), .params = &r, .out = &out};
+    enum err err = invoke(found, &call);
+    if (err == ERR_OK) {
+        send_result(reply, ctx, &out);
+    } else {
+        buffer_close(&out);
+        fail(reply, ctx, err, call.message);
+    }
 }
 
 /* ---- events ---------------------------------------------------------------------------------- */
@@ -330,14 +326,10 @@ static void write_event(struct buffer *out, const struct sim_event *e)
     struct reader r = reader_of(slice_bytes(e->fields));
     uint32_t fields = e->fields.size > 0 ? read_map(&r) : 0;
     write_map(out, fields + 4);
-    write_text(out, "time_ms");
-    write_u64(out, e->time_us / 1000);
-    write_text(out, "node");
-    write_u64(out, e->host + 1);
-    write_text(out, "name");
-    write_text(out, e->name);
-    write_text(out, "term");
-    write_u64(out, e->term);
+    write_u64_field(out, "time_ms", e->time_us / 1000);
+    write_u64_field(out, "node", e->host + 1);
+    write_text_field(out, "name", e->name);
+    write_u64_field(out, "term", e->term);
     for (uint32_t i = 0; i < fields * 2; i++) {
         write_raw(out, read_raw(&r));
     }

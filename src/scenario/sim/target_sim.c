@@ -20,10 +20,12 @@ static void send_reply(node_reply_fn reply, void *ctx, enum err err, const char 
     reply(ctx, &(struct node_reply){.err = err, .message = message});
 }
 
-static void await(struct target_sim *t, uint32_t node, bool start, node_reply_fn reply, void *ctx)
+/* Defers the reply until complete_awaits() finds that the node has started or stopped. */
+static void add_await(struct target_sim *t, uint32_t node, enum await_kind kind,
+                      node_reply_fn reply, void *ctx)
 {
     struct await *a = NEW(struct await);
-    *a = (struct await){.host = node - 1, .start = start, .reply = reply, .ctx = ctx};
+    *a = (struct await){.host = node - 1, .kind = kind, .reply = reply, .ctx = ctx};
     LIST_INSERT_HEAD(&t->awaits, a, link);
 }
 
@@ -37,7 +39,7 @@ static void sim_start(struct target *target, uint32_t node, node_reply_fn reply,
     }
     t->start_errors[node - 1] = ERR_OK;
     sim_process_restart(p);
-    await(t, node, true, reply, ctx);
+    add_await(t, node, AWAIT_START, reply, ctx);
 }
 
 static void sim_stop(struct target *target, uint32_t node, node_reply_fn reply, void *ctx)
@@ -50,7 +52,7 @@ static void sim_stop(struct target *target, uint32_t node, node_reply_fn reply, 
     }
     cluster_note(t->cluster, node - 1, "shutdown requested");
     sim_process_stop(p);
-    await(t, node, false, reply, ctx);
+    add_await(t, node, AWAIT_STOP, reply, ctx);
 }
 
 static void sim_crash(struct target *target, uint32_t node, const struct target_crash *how,
@@ -103,18 +105,18 @@ static bool sim_paused(const struct target *t, uint32_t node)
 }
 
 /* Returns true if the awaited start or stop has completed or failed. */
-static bool is_wait_complete(const struct target_sim *t, const struct await *a)
+static bool is_await_complete(const struct target_sim *t, const struct await *a)
 {
     const struct sim_process *p = cluster_host(t->cluster, a->host);
-    if (a->start) { /* A process that is starting is neither running nor down. */
+    if (a->kind == AWAIT_START) { /* A process that is starting is neither running nor down. */
         return sim_process_running(p) || sim_process_down(p);
     }
     return !sim_process_running(p);
 }
 
-static void reply_to_wait(const struct target_sim *t, const struct await *a)
+static void reply_to_await(const struct target_sim *t, const struct await *a)
 {
-    if (a->start && !sim_process_running(cluster_host(t->cluster, a->host))) {
+    if (a->kind == AWAIT_START && !sim_process_running(cluster_host(t->cluster, a->host))) {
         const enum err err = t->start_errors[a->host];
         send_reply(a->reply, a->ctx, err != ERR_OK ? err : ERR_IO, t->start_messages[a->host].text);
     } else {
@@ -122,15 +124,15 @@ static void reply_to_wait(const struct target_sim *t, const struct await *a)
     }
 }
 
-static void complete_waits(struct target_sim *t)
+static void complete_awaits(struct target_sim *t)
 {
     struct await *a = LIST_FIRST(&t->awaits);
     while (a != NULL) {
         struct await *next = LIST_NEXT(a, link);
-        if (is_wait_complete(t, a)) {
+        if (is_await_complete(t, a)) {
             LIST_REMOVE(a, link);
             t->stage->wake_driver = true;
-            reply_to_wait(t, a);
+            reply_to_await(t, a);
             free(a);
         }
         a = next;
@@ -144,7 +146,7 @@ static void on_start_failed(void *ctx, uint32_t host, enum err err, const char *
     err_format(&t->start_messages[host], err, "%s", errmsg);
 }
 
-/* ---- inspection ------------------------------------------------------------------------------ */
+/* ---- inspection and mocks -------------------------------------------------------------------- */
 
 static void sim_check(struct target *target, const char *rule, bool last, node_reply_fn reply,
                       void *ctx)
@@ -252,6 +254,12 @@ static struct script_actions *sim_actions(struct target *target)
     return cluster_actions(target_sim_of(target)->cluster);
 }
 
+static enum err sim_file(struct target *target, uint32_t node, const struct files_request *request,
+                         struct buffer *result, struct errmsg *errmsg)
+{
+    return sim_files_run(target_sim_process(target_sim_of(target), node), request, result, errmsg);
+}
+
 static void sim_serve_sockets(struct target *target, uint32_t node,
                               const struct mock_handler *handler)
 {
@@ -293,12 +301,6 @@ static void sim_close(struct target *target)
     free(t->test_entries);
     buffer_close(&t->failure);
     free(t);
-}
-
-static enum err sim_file(struct target *target, uint32_t node, const struct files_request *request,
-                         struct buffer *result, struct errmsg *errmsg)
-{
-    return sim_files_run(target_sim_process(target_sim_of(target), node), request, result, errmsg);
 }
 
 static const struct target_vtable sim_vtable = {
@@ -365,11 +367,11 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.leases = true;
     /* The maximums of the options are inclusive, whereas a struct sim_span is half-open. */
     c.net = (struct sim_net_rule){
-        .latency = {.min_us = o->latency_min_us, .max_us = o->latency_max_us + 1},
+        .latency = {.min_us = o->latency.min_us, .max_us = o->latency.max_us + 1},
         .loss = o->loss,
         .duplicate = o->duplicate,
         .slow = o->reorder,
-        .slow_extra = {.min_us = o->reorder_min_us, .max_us = o->reorder_max_us + 1},
+        .slow_extra = {.min_us = o->reorder_delay.min_us, .max_us = o->reorder_delay.max_us + 1},
     };
     /* Per-frame loss, duplication and reordering require datagram mode. */
     c.datagrams = o->loss > 0 || o->duplicate > 0 || o->reorder > 0;
@@ -399,13 +401,7 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
     struct rng rng;
     rng_seed(&rng, world_next_seed(cluster_world(t->cluster)));
     const struct entropy_port entropy = {.ctx = &rng, .fill = rng_fill};
-    uint64_t term = 0;
-    for (uint32_t i = 0; i < o->nodes; i++) {
-        const struct target_log *log = &o->logs[i];
-        if (log->count > 0) {
-            term = max_u64(term, log->terms[log->count - 1]);
-        }
-    }
+    const uint64_t term = write_log_highest_term(o->logs, o->nodes);
     if (term == 0) { /* The test has specified no logs. */
         return ERR_OK;
     }
@@ -528,7 +524,7 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
         now_us = max_u64(now_us, due_us);
         world_step(cluster_world(t->cluster), until_us);
         if (!LIST_EMPTY(&t->awaits)) {
-            complete_waits(t);
+            complete_awaits(t);
         }
         s->wake_driver |= any_failed(s);
     }

@@ -41,8 +41,8 @@ static void omitted_options_have_defaults(void **state)
     assert_int_equal(o.node.raft.election_min_us, 1000000);
     assert_int_equal(o.node.raft.election_max_us, 1200000);
     assert_int_equal(o.node.raft.heartbeat_us, 100000);
-    assert_int_equal(o.latency_min_us, 1000);
-    assert_int_equal(o.latency_max_us, 3000);
+    assert_int_equal(o.latency.min_us, 1000);
+    assert_int_equal(o.latency.max_us, 3000);
     assert_true(o.node.raft.prevote && o.node.raft.check_quorum && o.node.raft.fast_failover);
     target_options_close(&o);
     buffer_close(&none);
@@ -56,8 +56,8 @@ static void single_number_sets_both_range_bounds(void **state)
     struct target_options o;
     struct errmsg errmsg = {""};
     assert_int_equal(read_one("latency_ms", &value, &o, &errmsg), ERR_OK);
-    assert_int_equal(o.latency_min_us, 2500);
-    assert_int_equal(o.latency_max_us, 2500);
+    assert_int_equal(o.latency.min_us, 2500);
+    assert_int_equal(o.latency.max_us, 2500);
     target_options_close(&o);
     buffer_close(&value);
 }
