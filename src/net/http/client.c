@@ -21,7 +21,7 @@
 enum {
     HEADER_BYTES_MAX = 64 << 10,
     CA_CACHE_SECONDS = 270, /* How long libcurl may keep the parsed system trust store. */
-    /* Canceled exchanges of one owner that may wait for their lookups; see check_lookups(). */
+    /* Limit on the abandoned exchanges of one owner; see check_abandoned_limit(). */
     ABANDONED_MAX = 64,
 };
 /* Since libcurl 8.20, all DNS lookups share a pool of threads, which start on demand. A name takes
@@ -33,13 +33,13 @@ enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
 struct http_exchange {
     struct http_client *client;
     uint64_t owner;         /* See struct http_spec. */
-    char *host;             /* Host and port, or socket path, for error messages. */
+    char *endpoint;         /* Host and port, or socket path, for error messages. */
     CURL *easy;             /* NULL if the transfer could not start. */
     struct http_pool *pool; /* NULL if the request has a dedicated connection. */
     struct curl_slist *headers, *connect_to;
     struct loop_timer *timer; /* Fires at the timeout, or at once if the transfer cannot start. */
     enum lookup lookup;       /* The DNS lookup that precedes the connection. */
-    bool canceled;            /* The exchange only waits for the end of that lookup. */
+    bool is_abandoned;        /* Canceled or timed out, but kept until that lookup ends. */
     struct watched_call watched_lookup;
     struct resolver *resolver; /* Connects to a Unix socket, which counts as the lookup. */
     int unix_fd;               /* That connection until libcurl takes it, or -1. */
@@ -121,11 +121,12 @@ static size_t on_body(char *data, size_t size, size_t count, void *ctx)
     return size * count;
 }
 
-static void encode_response(struct http_exchange *exchange, struct buffer *out)
+/* Writes the lines that on_header() has collected as an array [name, value, ...]. */
+static void encode_fields(const char *lines, struct buffer *out)
 {
-    struct buffer pairs = {0}, fields = {0};
+    struct buffer pairs = {0};
     uint32_t count = 0;
-    for (const char *line = buffer_text(&exchange->header_lines); *line != 0;) {
+    for (const char *line = lines; *line != 0;) {
         const char *end = strchrnul(line, '\n');
         const char *colon = memchr(line, ':', (size_t)(end - line));
         if (colon != NULL) {
@@ -135,14 +136,20 @@ static void encode_response(struct http_exchange *exchange, struct buffer *out)
         }
         line = *end != 0 ? end + 1 : end;
     }
-    write_array(&fields, count);
-    buffer_add_bytes(&fields, buffer_bytes(&pairs));
+    write_array(out, count);
+    buffer_add_bytes(out, buffer_bytes(&pairs));
+    buffer_close(&pairs);
+}
+
+static void encode_response(struct http_exchange *exchange, struct buffer *out)
+{
+    struct buffer fields = {0};
+    encode_fields(buffer_text(&exchange->header_lines), &fields);
     long status = 0;
     libcurl.easy_getinfo(exchange->easy, CURLINFO_RESPONSE_CODE, &status);
     write_http_reply(out, &(struct http_reply){.status = (int)status,
                                                .fields = buffer_bytes(&fields),
                                                .body = buffer_bytes(&exchange->body)});
-    buffer_close(&pairs);
     buffer_close(&fields);
 }
 
@@ -154,7 +161,7 @@ static enum err translate_result(struct http_exchange *exchange, CURLcode code)
         exchange->curl_error[0] != 0 ? exchange->curl_error : libcurl.easy_strerror(code);
     if (exchange->header_bytes > HEADER_BYTES_MAX) {
         return err_format(&exchange->errmsg, ERR_TOO_LARGE,
-                          "response headers from %s exceed %d bytes", exchange->host,
+                          "response headers from %s exceed %d bytes", exchange->endpoint,
                           HEADER_BYTES_MAX);
     }
     switch (code) {
@@ -165,34 +172,36 @@ static enum err translate_result(struct http_exchange *exchange, CURLcode code)
     case CURLE_WRITE_ERROR:
     case CURLE_FILESIZE_EXCEEDED:
         return err_format(&exchange->errmsg, ERR_TOO_LARGE, "response from %s exceeds %zu bytes",
-                          exchange->host, exchange->body_bytes_max);
+                          exchange->endpoint, exchange->body_bytes_max);
     case CURLE_UNSUPPORTED_PROTOCOL:
     case CURLE_WEIRD_SERVER_REPLY:
         return err_format(&exchange->errmsg, ERR_IO, "response from %s is not HTTP: %s",
-                          exchange->host, detail);
+                          exchange->endpoint, detail);
     case CURLE_GOT_NOTHING:
     case CURLE_PARTIAL_FILE:
     case CURLE_RECV_ERROR:
     case CURLE_SEND_ERROR:
         return err_format(&exchange->errmsg, ERR_UNREACHABLE, "connection to %s was lost: %s",
-                          exchange->host, detail);
+                          exchange->endpoint, detail);
     case CURLE_PEER_FAILED_VERIFICATION:
         return err_format(&exchange->errmsg, ERR_UNREACHABLE,
-                          "cannot verify the certificate of %s: %s", exchange->host, detail);
+                          "cannot verify the certificate of %s: %s", exchange->endpoint, detail);
     case CURLE_SSL_CERTPROBLEM:
     case CURLE_SSL_CACERT_BADFILE:
     case CURLE_BAD_FUNCTION_ARGUMENT: /* In recent releases, the result for an unusable key. */
         return err_format(&exchange->errmsg, ERR_INVALID, "cannot set up TLS for %s: %s",
-                          exchange->host, detail);
+                          exchange->endpoint, detail);
     default:
         /* libcurl quotes a malformed proxy URL in full, including its password. */
         if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
             detail = "invalid or unresolvable proxy; check http_proxy and https_proxy";
         }
         return err_format(&exchange->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s",
-                          exchange->host, detail);
+                          exchange->endpoint, detail);
     }
 }
+
+/* ---- Completion ------------------------------------------------------------------------------ */
 
 static void free_exchange(struct http_exchange *exchange)
 {
@@ -212,8 +221,21 @@ static void free_exchange(struct http_exchange *exchange)
     loop_timer_free(exchange->timer);
     buffer_close(&exchange->header_lines);
     buffer_close(&exchange->body);
-    free(exchange->host);
+    free(exchange->endpoint);
     free(exchange);
+}
+
+/* Before libcurl 7.87, removing a transfer would block the loop until its lookup finishes. Such an
+ * exchange only releases its request body, and fails later in open_socket(). */
+static void free_or_abandon(struct http_exchange *exchange)
+{
+    if (exchange->lookup != LOOKUP_RUNNING) {
+        free_exchange(exchange);
+        return;
+    }
+    exchange->is_abandoned = true;
+    loop_timer_stop(exchange->timer);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
 }
 
 /* Reports the result and ends the exchange. The callback may start or cancel other requests, so
@@ -221,7 +243,7 @@ static void free_exchange(struct http_exchange *exchange)
 static void finish_exchange(void *ctx)
 {
     struct http_exchange *exchange = ctx;
-    if (exchange->canceled) {
+    if (exchange->is_abandoned) {
         free_exchange(exchange);
         return;
     }
@@ -229,14 +251,13 @@ static void finish_exchange(void *ctx)
     if (exchange->err == ERR_OK) {
         encode_response(exchange, &response);
     } else if (exchange->err == ERR_TIMEOUT) {
-        exchange->err =
-            err_format(&exchange->errmsg, ERR_TIMEOUT, "request to %s timed out", exchange->host);
+        exchange->err = err_format(&exchange->errmsg, ERR_TIMEOUT, "request to %s timed out",
+                                   exchange->endpoint);
     }
     exchange->done(exchange->ctx, exchange->err,
                    exchange->err != ERR_OK ? exchange->errmsg.text : NULL, buffer_bytes(&response));
     buffer_close(&response);
-    /* This frees the exchange, unless it has timed out during a lookup and must wait for that. */
-    http_client_cancel(exchange);
+    free_or_abandon(exchange);
 }
 
 /* ---- Event loop integration ------------------------------------------------------------------ */
@@ -321,7 +342,7 @@ static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-/* ---- Requests -------------------------------------------------------------------------------- */
+/* ---- Transfer setup -------------------------------------------------------------------------- */
 
 static void append_line(struct curl_slist **list, const char *line)
 {
@@ -399,27 +420,37 @@ static void set_destination(struct http_exchange *exchange, const struct http_sp
     }
 }
 
+static void begin_lookup(struct http_exchange *exchange)
+{
+    exchange->lookup = LOOKUP_RUNNING;
+    blocked_calls_begin(exchange->client->blocked_calls, &exchange->watched_lookup);
+}
+
+static void end_lookup(struct http_exchange *exchange)
+{
+    exchange->lookup = LOOKUP_FINISHED;
+    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, true);
+}
+
 static int on_lookup_start(void *resolver, void *reserved, void *ctx)
 {
     (void)resolver, (void)reserved;
     struct http_exchange *exchange = ctx;
     /* A SOCKS proxy can cause a second lookup, which open_socket() does not follow. */
     if (exchange->lookup == LOOKUP_NOT_STARTED) {
-        exchange->lookup = LOOKUP_RUNNING;
-        blocked_calls_begin(exchange->client->blocked_calls, &exchange->watched_lookup);
+        begin_lookup(exchange);
     }
     return 0;
 }
 
 /* Creates a socket for libcurl. This call is also the only sign that the lookup has succeeded, and
- * the first opportunity to fail a transfer that was canceled during the lookup. */
+ * the first opportunity to fail a transfer that was abandoned during the lookup. */
 static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
 {
     (void)purpose;
     struct http_exchange *exchange = ctx;
-    exchange->lookup = LOOKUP_FINISHED;
-    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, true);
-    if (exchange->canceled) {
+    end_lookup(exchange);
+    if (exchange->is_abandoned) {
         return CURL_SOCKET_BAD;
     }
     return socket(address->family, address->socktype | SOCK_CLOEXEC, address->protocol);
@@ -499,7 +530,9 @@ static void start_transfer(struct http_exchange *exchange)
     ASSERT(code == CURLM_OK);
 }
 
-/* Returns a listener with an abstract address and a full backlog, or -1. */
+/* ---- Unix sockets ---------------------------------------------------------------------------- */
+
+/* Returns a listener with an abstract address and a full backlog for take_unix_socket(), or -1. */
 static int open_full_listener(void)
 {
     struct socket_address own = {.storage.ss_family = AF_UNIX, .size = sizeof own.storage};
@@ -555,13 +588,12 @@ static void on_path_connected(void *ctx, int fd_take, int errnum)
     struct http_exchange *exchange = ctx;
     exchange->resolver = NULL;
     exchange->unix_fd = fd_take;
-    exchange->lookup = LOOKUP_FINISHED;
-    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, true);
-    if (exchange->canceled) {
+    end_lookup(exchange);
+    if (exchange->is_abandoned) {
         free_exchange(exchange);
     } else if (fd_take < 0) {
         exchange->err = err_format(&exchange->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s",
-                                   exchange->host, strerror(errnum));
+                                   exchange->endpoint, strerror(errnum));
         finish_exchange(exchange);
     } else {
         libcurl.easy_setopt(exchange->easy, CURLOPT_OPENSOCKETFUNCTION, take_unix_socket);
@@ -574,20 +606,21 @@ static void on_path_connected(void *ctx, int fd_take, int errnum)
  * connect on the event loop, where a hung mount would block all requests. */
 static void connect_to_path(struct http_exchange *exchange, const struct address *path)
 {
-    exchange->lookup = LOOKUP_RUNNING;
-    blocked_calls_begin(exchange->client->blocked_calls, &exchange->watched_lookup);
+    begin_lookup(exchange);
     exchange->resolver =
         resolver_connect(exchange->client->loop, path, false, on_path_connected, exchange);
 }
 
+/* ---- Requests -------------------------------------------------------------------------------- */
+
 /* A lookup cannot be interrupted, and keeps a thread and several descriptors after its request has
  * completed. Without a limit, retries during a DNS outage would use up the node's descriptors. */
-static enum err check_lookups(struct http_exchange *exchange)
+static enum err check_abandoned_limit(struct http_exchange *exchange)
 {
     uint32_t count = 0;
     const struct http_exchange *other;
     LIST_FOREACH (other, &exchange->client->exchanges, link) {
-        if (other->canceled && other->owner == exchange->owner) {
+        if (other->is_abandoned && other->owner == exchange->owner) {
             count++;
         }
     }
@@ -595,7 +628,7 @@ static enum err check_lookups(struct http_exchange *exchange)
         return err_format(
             &exchange->errmsg, ERR_BUSY,
             "cannot connect to %s: %u earlier requests still wait for DNS or a Unix socket",
-            exchange->host, count);
+            exchange->endpoint, count);
     }
     return ERR_OK;
 }
@@ -608,12 +641,13 @@ static enum err start_exchange(struct http_exchange *exchange, const struct http
     if (e != ERR_OK) {
         return e;
     }
-    e = check_lookups(exchange);
+    e = check_abandoned_limit(exchange);
     if (e != ERR_OK) {
         return e;
     }
     struct address path;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
+    /* In tests, connect_to replaces every destination, including a socket path. */
     const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
     if (uses_path && address_from_path(socket_path, &path, &exchange->errmsg) != ERR_OK) {
         return ERR_UNREACHABLE;
@@ -638,7 +672,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     exchange->unix_fd = -1;
     exchange->watched_lookup.label = spec->lookup_label;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
-    exchange->host =
+    exchange->endpoint =
         alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
     exchange->body_bytes_max = spec->reply_bytes_max;
     exchange->err = ERR_TIMEOUT;
@@ -663,15 +697,7 @@ void http_client_flush(struct http_client *c)
 
 void http_client_cancel(struct http_exchange *exchange)
 {
-    if (exchange->lookup != LOOKUP_RUNNING) {
-        free_exchange(exchange);
-        return;
-    }
-    /* Before libcurl 7.87, removing the transfer would block the loop until the lookup finishes.
-     * Release the request body, and let the transfer fail in open_socket(). */
-    exchange->canceled = true;
-    loop_timer_stop(exchange->timer);
-    libcurl.easy_setopt(exchange->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
+    free_or_abandon(exchange);
 }
 
 /* ---- Lifecycle ------------------------------------------------------------------------------- */

@@ -37,7 +37,7 @@ uint32_t http_connections_count(const struct http_connections *set)
     return HASH_COUNT(set->by_bev);
 }
 
-static struct connection *find(struct http_connections *set, struct bufferevent *bev)
+static struct connection *find_connection(struct http_connections *set, struct bufferevent *bev)
 {
     struct connection *c;
     HASH_FIND_PTR(set->by_bev, &bev, c);
@@ -62,8 +62,8 @@ void http_connection_update_charge(struct connection *c)
 
 /* ---- eviction -------------------------------------------------------------------------------- */
 
-/* Evicts a connection without logging it. The connection remains valid until on_closed(). */
-static void shut_down(struct connection *c)
+/* Shuts down the socket without logging that. The connection remains valid until on_closed(). */
+static void evict_silently(struct connection *c)
 {
     c->received_bytes = c->unsent_bytes = 0;
     c->evicted = true;
@@ -81,7 +81,7 @@ static void evict(struct connection *c, const char *reason)
                  log_u64("connections", http_connections_count(set)),
                  log_u64("suppressed", set->warnings.last_suppressed));
     }
-    shut_down(c);
+    evict_silently(c);
 }
 
 static void on_evict(void *connection)
@@ -89,11 +89,12 @@ static void on_evict(void *connection)
     evict(connection, "too many connections");
 }
 
-/* Returns the connection that has been in some condition for the longest time, or NULL. since()
- * returns the time at which a connection entered the condition, or 0 if it is not in it.
+/* Returns the time at which a connection entered some condition, or 0 if it is not in it. */
+typedef uint64_t since_fn(const struct connection *c);
+
+/* Returns the connection that has been in a condition for the longest time, or NULL.
  * Administrators are chosen last. */
-static struct connection *find_oldest(struct http_connections *set,
-                                      uint64_t (*since)(const struct connection *c))
+static struct connection *find_oldest(struct http_connections *set, since_fn *since)
 {
     struct connection *ordinary = NULL, *exempt = NULL;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
@@ -111,7 +112,7 @@ static struct connection *find_oldest(struct http_connections *set,
 
 /* Selects connections that may be closed to make room for a new one. Calls do not protect an
  * unauthenticated HTTP/2 client, which can always have one open. */
-static uint64_t unserved_since(const struct connection *c)
+static uint64_t evictable_since(const struct connection *c)
 {
     bool is_anonymous_grpc = c->grpc != NULL && c->user == SHARE_UNAUTHENTICATED;
     bool is_protected = http_connection_has_calls(c) && !is_anonymous_grpc;
@@ -134,10 +135,14 @@ static uint64_t incomplete_since(const struct connection *c)
  * while a request is pending. */
 static uint64_t buffering_since(const struct connection *c)
 {
-    size_t bytes =
-        c->call == NULL ? c->received_bytes : evbuffer_get_length(bufferevent_get_input(c->bev));
-    uint64_t since_us = c->grpc != NULL ? c->buffering_us : c->since_us;
-    return bytes > BUDGET_SMALL_BYTES ? since_us : 0;
+    size_t bytes = c->received_bytes;
+    if (c->call != NULL) { /* received_bytes includes the pending request itself. */
+        bytes = evbuffer_get_length(bufferevent_get_input(c->bev));
+    }
+    if (bytes <= BUDGET_SMALL_BYTES) {
+        return 0;
+    }
+    return c->grpc != NULL ? c->buffering_us : c->since_us;
 }
 
 /* Selects connections that must be closed to free memory. */
@@ -158,7 +163,7 @@ static void enforce_budget(struct http_connections *set)
     struct connection *c;
     while ((c = find_oldest(set, over_budget_since)) != NULL) {
         budget_report_eviction(set->options.budget, c->user, http_connections_remote(set, c->bev));
-        shut_down(c);
+        evict_silently(c);
     }
 }
 
@@ -233,17 +238,11 @@ static void on_grpc_end(void *ctx, const char *reason)
     evhttp_connection_free(c->http); /* This calls on_closed(). */
 }
 
-/* Sets c->protocol if the input suffices to tell. For HTTP/2, takes over the I/O of the connection
- * before evhttp has consumed any input. */
-static void detect_protocol(struct connection *c, struct evbuffer *in)
+/* Takes over the I/O of an HTTP/2 connection, or evicts it if gRPC cannot be served yet. evhttp
+ * must not have consumed any input. */
+static void start_grpc(struct connection *c, struct evbuffer *in,
+                       const struct http2_preface *preface)
 {
-    uint8_t first[HTTP2_PREFACE_BYTES_MAX];
-    size_t size = (size_t)evbuffer_copyout(in, first, sizeof first);
-    const struct http2_preface preface = http2_preface_detect(bytes_of(first, size));
-    c->protocol = preface.protocol;
-    if (c->protocol != HTTP_PROTOCOL_2) {
-        return;
-    }
     /* Once a client has received the SETTINGS frame, it sends this server a share of its calls,
      * even if all of them fail. */
     if (!c->set->options.can_serve_grpc(c->set->options.ctx)) {
@@ -251,7 +250,7 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
         evict(c, "cannot serve gRPC until the node and its apps have started");
         return;
     }
-    evbuffer_drain(in, preface.offset);
+    evbuffer_drain(in, preface->offset);
     c->progress_us = c->since_us;
     c->token_deadline_us = now_us(c->set) + GRPC_TOKEN_TIMEOUT_US;
     c->grpc = grpc_socket_new(&(struct grpc_socket_options){
@@ -261,7 +260,7 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
         .applicant = &c->applicant,
         .encrypted = c->set->options.encrypted,
         .session = {.header_bytes_max = c->set->options.header_bytes_max,
-                    .run = preface.run,
+                    .run = preface->run,
                     .ctx = c,
                     .on_headers = http_user_on_grpc_headers,
                     .on_call = on_grpc_call,
@@ -269,6 +268,18 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
         .on_usage = on_grpc_usage,
         .on_end = on_grpc_end,
     });
+}
+
+/* Sets c->protocol if the input suffices to tell, and starts gRPC if it is HTTP/2. */
+static void select_protocol(struct connection *c, struct evbuffer *in)
+{
+    uint8_t first[HTTP2_PREFACE_BYTES_MAX];
+    size_t size = (size_t)evbuffer_copyout(in, first, sizeof first);
+    const struct http2_preface preface = http2_preface_detect(bytes_of(first, size));
+    c->protocol = preface.protocol;
+    if (c->protocol == HTTP_PROTOCOL_2) {
+        start_grpc(c, in, &preface);
+    }
 }
 
 /* ---- HTTP/1 input and output ----------------------------------------------------------------- */
@@ -326,7 +337,7 @@ static void log_rejection(struct http_connections *set, const char *reason)
 void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
                              struct bytes first)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
     if (c != NULL) {
         c->rejected = true;
         log_rejection(set, "client did not use TLS");
@@ -336,33 +347,20 @@ void http_connections_reject(struct http_connections *set, struct bufferevent *b
     }
 }
 
-/* Validates the last new_bytes of the input, and rejects the connection if they are malformed. */
-static void check_framing(struct connection *c, struct evbuffer *in, size_t new_bytes)
+/* A violation of HTTP/1 framing. Both positions are distances from the end of the input. */
+struct framing_error {
+    const char *reason;
+    size_t line_bytes;    /* start of the offending line */
+    size_t request_bytes; /* start of its request, which evhttp may already have consumed */
+};
+
+static void reject_request(struct connection *c, struct evbuffer *in, struct framing_error error)
 {
-    struct evbuffer_iovec part;
-    struct evbuffer_ptr at;
-    const char *reason = NULL;
-    size_t line_bytes = 0, request_bytes = 0;
-    while (new_bytes > 0 && reason == NULL) {
-        evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - new_bytes, EVBUFFER_PTR_SET);
-        evbuffer_peek(in, -1, &at, &part, 1);
-        size_t size = min_u64(part.iov_len, new_bytes);
-        reason = http_framing_feed(&c->framing, bytes_of(part.iov_base, size), &line_bytes,
-                                   &request_bytes);
-        new_bytes -= size;
-    }
-    if (reason == NULL) {
-        return;
-    }
     c->rejected = true;
     send_wrong_port_hint(c, in);
-    log_rejection(c->set, reason);
-    /* The parser reports positions relative to the end of the part that it was given last, and
-     * new_bytes more follow that part. */
-    request_bytes += new_bytes;
-    line_bytes += new_bytes;
-    if (request_bytes <= evbuffer_get_length(in)) {
-        inject_bad_request(c, in, request_bytes);
+    log_rejection(c->set, error.reason);
+    if (error.request_bytes <= evbuffer_get_length(in)) {
+        inject_bad_request(c, in, error.request_bytes);
         return;
     }
     /* evhttp has consumed the start of the request, so only the rest can be replaced. */
@@ -370,7 +368,30 @@ static void check_framing(struct connection *c, struct evbuffer *in, size_t new_
     if (is_in_body) {
         reject_body(c);
     }
-    inject_bad_request(c, in, line_bytes);
+    inject_bad_request(c, in, error.line_bytes);
+}
+
+/* Validates the last unchecked_bytes of the input, and rejects a malformed request. */
+static void check_framing(struct connection *c, struct evbuffer *in, size_t unchecked_bytes)
+{
+    struct framing_error error = {0};
+    while (unchecked_bytes > 0) {
+        struct evbuffer_iovec part;
+        struct evbuffer_ptr at;
+        evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - unchecked_bytes, EVBUFFER_PTR_SET);
+        evbuffer_peek(in, -1, &at, &part, 1);
+        size_t size = min_u64(part.iov_len, unchecked_bytes);
+        error.reason = http_framing_feed(&c->framing, bytes_of(part.iov_base, size),
+                                         &error.line_bytes, &error.request_bytes);
+        unchecked_bytes -= size;
+        if (error.reason != NULL) {
+            /* The parser measures from the end of this part, which the unchecked bytes follow. */
+            error.line_bytes += unchecked_bytes;
+            error.request_bytes += unchecked_bytes;
+            reject_request(c, in, error);
+            return;
+        }
+    }
 }
 
 static void discard_input(struct connection *c, struct evbuffer *in)
@@ -397,7 +418,7 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     size_t unchecked_bytes = info->n_added;
     if (c->protocol == HTTP_PROTOCOL_UNKNOWN) {
         unchecked_bytes = evbuffer_get_length(in); /* Nothing has been validated so far. */
-        detect_protocol(c, in);
+        select_protocol(c, in);
     }
     if (c->protocol == HTTP_PROTOCOL_2) {
         return;
@@ -445,6 +466,20 @@ static void remove_connection(struct connection *c)
     free(c);
 }
 
+/* Keeps the socket open after evhttp has closed it, because the client may still be sending the
+ * rejected request (net/linger.h). */
+static void start_lingering(struct connection *c)
+{
+    int duplicate = fcntl(bufferevent_getfd(c->bev), F_DUPFD_CLOEXEC, 0);
+    if (duplicate < 0) {
+        return;
+    }
+    /* evhttp closes its descriptor before it removes the events. The duplicate would keep them
+     * registered with epoll, and the next user of that number would receive them. */
+    bufferevent_disable(c->bev, EV_READ | EV_WRITE);
+    lingering_add(c->set->lingering, duplicate);
+}
+
 static void on_closed(struct evhttp_connection *connection, void *ctx)
 {
     (void)connection;
@@ -452,12 +487,8 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     struct http_connections *set = c->set;
     void *call = c->call;
     loop_limit_client_events(set->loop);
-    int duplicate = c->rejected ? fcntl(bufferevent_getfd(c->bev), F_DUPFD_CLOEXEC, 0) : -1;
-    if (duplicate >= 0) { /* The client may still be sending the rejected request. */
-        /* evhttp closes its descriptor before it removes the events. The duplicate would keep them
-         * registered with epoll, and the next user of that number would receive them. */
-        bufferevent_disable(c->bev, EV_READ | EV_WRITE);
-        lingering_add(set->lingering, duplicate);
+    if (c->rejected) {
+        start_lingering(c);
     }
     evbuffer_remove_cb(bufferevent_get_input(c->bev), on_input, c);
     evbuffer_remove_cb(bufferevent_get_output(c->bev), on_output, c);
@@ -505,7 +536,7 @@ void http_connections_update_accepting(struct http_connections *set)
 {
     bool can_accept = set->arrivals < ARRIVALS_MAX &&
                       (http_connections_count(set) < set->options.connections_max ||
-                       find_oldest(set, unserved_since) != NULL);
+                       find_oldest(set, evictable_since) != NULL);
     set->options.set_accepting(set->options.ctx, can_accept);
 }
 
@@ -531,7 +562,7 @@ static void check_connection(struct connection *c, uint64_t now)
     } else if (!c->evicted && has_expired_certificate(c)) {
         evict(c, "the client certificate has expired"); /* The client may have a newer one. */
     } else if (http_user_has_missed_deadline(c, now)) {
-        shut_down(c); /* not logged: idle health check connections end this way */
+        evict_silently(c); /* Idle health check connections end this way. */
     } else if (has_unnoticed_eof(c)) {
         c->closing = true;
         o->on_closing(o->ctx);
@@ -563,7 +594,7 @@ static void make_room(struct http_connections *set)
     if (admission_queue_evict(set->applicants)) {
         return;
     }
-    struct connection *old = find_oldest(set, unserved_since);
+    struct connection *old = find_oldest(set, evictable_since);
     if (old != NULL) {
         evict(old, "too many connections");
     }
@@ -595,8 +626,8 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
 void http_connections_on_request(struct evhttp_request *request, void *ctx)
 {
     struct http_connections *set = ctx;
-    struct connection *c =
-        find(set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
+    struct connection *c = find_connection(
+        set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
     ASSERT(c != NULL);
     const bool has_no_user = c->user == SHARE_UNAUTHENTICATED;
     if (has_no_user && c->evicted) {
@@ -611,7 +642,7 @@ void http_connections_on_request(struct evhttp_request *request, void *ctx)
 
 void http_connections_begin_call(struct http_connections *set, struct bufferevent *bev, void *call)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
     if (c != NULL) {
         c->call = call;
         http_connection_update_charge(c);
@@ -620,7 +651,7 @@ void http_connections_begin_call(struct http_connections *set, struct buffereven
 
 bool http_connections_admit(struct http_connections *set, struct bufferevent *bev, share_id user)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
     if (c == NULL || set->options.authenticator == NULL) {
         return true;
     }
@@ -629,47 +660,53 @@ bool http_connections_admit(struct http_connections *set, struct bufferevent *be
 
 share_id http_connections_user(struct http_connections *set, struct bufferevent *bev)
 {
-    const struct connection *c = find(set, bev);
+    const struct connection *c = find_connection(set, bev);
     return c != NULL ? c->user : SHARE_UNAUTHENTICATED;
 }
 
 bool http_connections_is_closing(struct http_connections *set, struct bufferevent *bev)
 {
-    const struct connection *c = find(set, bev);
+    const struct connection *c = find_connection(set, bev);
     return c == NULL || c->closing;
 }
 
 bool http_connections_is_from_owner(struct http_connections *set, struct bufferevent *bev)
 {
-    struct connection *c = find(set, bev);
-    if (c != NULL && !c->owner_checked) {
+    struct connection *c = find_connection(set, bev);
+    if (c == NULL) {
+        return false;
+    }
+    if (!c->owner_checked) {
         c->is_owner = peer_is_owner(bufferevent_getfd(bev));
         c->owner_checked = true;
     }
-    return c != NULL && c->is_owner;
+    return c->is_owner;
 }
 
 const struct client_certificate *http_connections_certificate(struct http_connections *set,
                                                               struct bufferevent *bev)
 {
-    const struct connection *c = find(set, bev);
+    const struct connection *c = find_connection(set, bev);
     return c != NULL && c->has_certificate ? &c->certificate : NULL;
 }
 
 const char *http_connections_remote(struct http_connections *set, struct bufferevent *bev)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
+    if (c == NULL) {
+        return "";
+    }
     struct socket_address a = {.size = sizeof a.storage};
-    if (c != NULL && c->remote[0] == 0 &&
+    if (c->remote[0] == 0 &&
         getpeername(bufferevent_getfd(bev), (struct sockaddr *)&a.storage, &a.size) == 0) {
         socket_address_text(&a, c->remote);
     }
-    return c != NULL ? c->remote : "";
+    return c->remote;
 }
 
 void http_connections_release(struct http_connections *set, struct bufferevent *bev)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
     if (c != NULL) {
         c->received_bytes = 0;
         http_connection_update_charge(c);
@@ -678,7 +715,7 @@ void http_connections_release(struct http_connections *set, struct bufferevent *
 
 void http_connections_end_call(struct http_connections *set, struct bufferevent *bev)
 {
-    struct connection *c = find(set, bev);
+    struct connection *c = find_connection(set, bev);
     if (c == NULL) {
         return;
     }
@@ -709,7 +746,8 @@ struct http_connections *http_connections_new(struct loop *loop,
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
     set->applicants = admission_queue_new(
-        loop, options->admission, &(struct admission_callbacks){http_applicant_on_step, on_evict});
+        loop, options->admission,
+        &(struct admission_callbacks){.on_step = http_applicant_on_step, .on_evict = on_evict});
     set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);

@@ -91,16 +91,16 @@ struct grpc_stream {
 
 struct grpc_session {
     struct grpc_session_options options;
-    struct slice run;
+    struct slice run; /* copy of options.run */
     nghttp2_session *http2;
     TAILQ_HEAD(, grpc_stream) streams;
     TAILQ_HEAD(, method) methods;
-    unsigned long_lived;
+    unsigned long_lived; /* calls; see grpc_stream_set_long_lived() */
     struct grpc_usage usage;
-    size_t large_bytes;
+    size_t large_bytes;     /* part of LARGE_BYTES_MAX that the streams hold */
     unsigned continuations; /* CONTINUATION frames in the current header block */
     uint32_t priority_frames;
-    const char *failure;
+    const char *failure; /* reason why the connection must be closed, or NULL */
 };
 
 static struct bytes fifo_bytes(const struct fifo *f)
@@ -133,9 +133,12 @@ static void request_output(const struct grpc_session *s)
 /* Brings the stream's contribution to usage.received_bytes up to date. */
 static void count_received(struct grpc_stream *st)
 {
-    size_t bytes = fifo_bytes(&st->in).size +
-                   (st->state == STREAM_CALL ? 0 : STREAM_OVERHEAD_BYTES + st->header_bytes);
-    st->session->usage.received_bytes += bytes - st->counted_bytes;
+    size_t bytes = fifo_bytes(&st->in).size;
+    if (st->state != STREAM_CALL) {
+        bytes += STREAM_OVERHEAD_BYTES + st->header_bytes;
+    }
+    st->session->usage.received_bytes -= st->counted_bytes;
+    st->session->usage.received_bytes += bytes;
     st->counted_bytes = bytes;
 }
 
@@ -152,15 +155,16 @@ static void reopen_window(struct grpc_stream *st)
 static void try_grant_large(struct grpc_stream *st)
 {
     struct grpc_session *s = st->session;
-    if (st->wanted_large_bytes > 0 &&
-        (s->large_bytes == 0 || s->large_bytes + st->wanted_large_bytes <= LARGE_BYTES_MAX)) {
-        st->large_bytes = st->wanted_large_bytes;
-        st->wanted_large_bytes = 0;
-        s->large_bytes += st->large_bytes;
-        nghttp2_session_set_local_window_size(s->http2, NGHTTP2_FLAG_NONE, st->id,
-                                              LARGE_WINDOW_BYTES);
-        reopen_window(st);
+    bool has_room =
+        s->large_bytes == 0 || s->large_bytes + st->wanted_large_bytes <= LARGE_BYTES_MAX;
+    if (st->wanted_large_bytes == 0 || !has_room) {
+        return;
     }
+    st->large_bytes = st->wanted_large_bytes;
+    st->wanted_large_bytes = 0;
+    s->large_bytes += st->large_bytes;
+    nghttp2_session_set_local_window_size(s->http2, NGHTTP2_FLAG_NONE, st->id, LARGE_WINDOW_BYTES);
+    reopen_window(st);
 }
 
 /* Gives up the stream's share of LARGE_BYTES_MAX, or its wait for one, and lets others use the
@@ -210,20 +214,30 @@ static void join_method(struct grpc_stream *st)
 
 static void leave_method(struct grpc_stream *st)
 {
-    if (st->method != NULL && --st->method->streams == 0) {
+    if (st->method == NULL) {
+        return;
+    }
+    st->method->streams--;
+    if (st->method->streams == 0) {
         TAILQ_REMOVE(&st->session->methods, st->method, link);
         free(st->method);
     }
 }
 
-static void set_queued(struct grpc_stream *st, bool is_queued)
+static void enqueue(struct grpc_stream *st)
 {
-    if (is_queued && !st->is_queued) {
+    if (!st->is_queued) {
         TAILQ_INSERT_TAIL(&st->method->queue, st, queue_link);
-    } else if (!is_queued && st->is_queued) {
-        TAILQ_REMOVE(&st->method->queue, st, queue_link);
+        st->is_queued = true;
     }
-    st->is_queued = is_queued;
+}
+
+static void dequeue(struct grpc_stream *st)
+{
+    if (st->is_queued) {
+        TAILQ_REMOVE(&st->method->queue, st, queue_link);
+        st->is_queued = false;
+    }
 }
 
 /* Returns true if no other stream precedes this one and its method may start a call. */
@@ -268,6 +282,8 @@ bool grpc_stream_set_long_lived(struct grpc_stream *st)
 
 /* ---- responses ------------------------------------------------------------------------------- */
 
+enum { RESPONSE_HEADERS = 2, TRAILERS_MAX = 2 };
+
 static nghttp2_nv make_header(const char *name, const char *value)
 {
     return (nghttp2_nv){.name = (uint8_t *)(uintptr_t)name,
@@ -277,7 +293,7 @@ static nghttp2_nv make_header(const char *name, const char *value)
 }
 
 /* Returns the number of fields written. */
-static size_t make_trailers(struct grpc_stream *st, nghttp2_nv out[2])
+static size_t make_trailers(struct grpc_stream *st, nghttp2_nv out[TRAILERS_MAX])
 {
     out[0] = make_header("grpc-status", st->status);
     if (st->status_message.size == 0) {
@@ -307,7 +323,7 @@ static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, siz
     }
     mark_answered(st);
     if (st->state == STREAM_FINISHED) {
-        nghttp2_nv trailers[2];
+        nghttp2_nv trailers[TRAILERS_MAX];
         *flags |= NGHTTP2_DATA_FLAG_EOF | NGHTTP2_DATA_FLAG_NO_END_STREAM;
         nghttp2_submit_trailer(http2, id, trailers, make_trailers(st, trailers));
     } else if (size == 0) {
@@ -322,16 +338,16 @@ static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, siz
 static void submit_response(struct grpc_stream *st, const char *http_status)
 {
     nghttp2_session *http2 = st->session->http2;
-    /* There are two headers, and room for the two trailers of a response without data. */
-    nghttp2_nv headers[4] = {make_header(":status", http_status),
-                             make_header("content-type", "application/grpc")};
+    nghttp2_nv headers[RESPONSE_HEADERS + TRAILERS_MAX] = {
+        make_header(":status", http_status), make_header("content-type", "application/grpc")};
     const nghttp2_data_provider data = {.source.ptr = st, .read_callback = read_output};
     if (st->responded) {
         nghttp2_session_resume_data(http2, st->id);
     } else if (st->state == STREAM_FINISHED) {
-        nghttp2_submit_response(http2, st->id, headers, 2 + make_trailers(st, headers + 2), NULL);
+        size_t count = RESPONSE_HEADERS + make_trailers(st, headers + RESPONSE_HEADERS);
+        nghttp2_submit_response(http2, st->id, headers, count, NULL);
     } else {
-        nghttp2_submit_response(http2, st->id, headers, 2, &data);
+        nghttp2_submit_response(http2, st->id, headers, RESPONSE_HEADERS, &data);
     }
     st->responded = true;
     request_output(st->session);
@@ -347,7 +363,7 @@ void grpc_stream_write(struct grpc_stream *st, struct bytes data)
 
 /* Moves a stream in any state to STREAM_FINISHED, and releases its claims on the limits. Sends
  * nothing and does not notify the owner. */
-static void end_call(struct grpc_stream *st)
+static void mark_finished(struct grpc_stream *st)
 {
     if (st->state == STREAM_CALL) {
         st->session->usage.calls--;
@@ -360,7 +376,7 @@ static void end_call(struct grpc_stream *st)
     }
     st->state = STREAM_FINISHED;
     st->wants_message = false;
-    set_queued(st, false);
+    dequeue(st);
     release_large(st);
     count_received(st);
 }
@@ -384,7 +400,7 @@ static void set_status(struct grpc_stream *st, unsigned status, const char *mess
 void grpc_stream_finish(struct grpc_stream *st, unsigned status, const char *message)
 {
     ASSERT(st->state != STREAM_FINISHED);
-    end_call(st);
+    mark_finished(st);
     set_status(st, status, message);
     submit_response(st, "200");
 }
@@ -421,13 +437,14 @@ enum grpc_status grpc_status_from_http(int status)
 /* ---- messages -------------------------------------------------------------------------------- */
 
 /* Starts the call with its first message, unless it must wait for its turn. */
-static void start_call(struct grpc_stream *st, struct bytes in)
+static void start_or_queue_call(struct grpc_stream *st, struct bytes in)
 {
     const struct grpc_session_options *o = &st->session->options;
-    set_queued(st, !can_start_call(st));
-    if (st->is_queued) {
+    if (!can_start_call(st)) {
+        enqueue(st);
         return;
     }
+    dequeue(st);
     const struct bytes message = grpc_message_take(&in);
     st->wants_message = false;
     st->is_unanswered = true;
@@ -476,6 +493,19 @@ static void end_input(struct grpc_stream *st)
     }
 }
 
+static void fail_oversized_message(struct grpc_stream *st, size_t size)
+{
+    if (st->limit.is_provisional) {
+        fail_stream(st, GRPC_UNAVAILABLE, "cannot verify the token yet; try another node");
+        return;
+    }
+    char message[128];
+    snprintf(message, sizeof message,
+             "request is too large: the message has %zu bytes, and this client's limit is %zu",
+             size, st->limit.bytes_max);
+    fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
+}
+
 /* If a message is wanted, delivers it, fails the stream because of it, reports the end of the
  * input, or lets the client send the rest. */
 static void process_input(struct grpc_stream *st)
@@ -489,16 +519,10 @@ static void process_input(struct grpc_stream *st)
     if (is_compressed(in)) {
         fail_stream(st, GRPC_UNIMPLEMENTED,
                     "cannot read the request: compression is not supported");
-    } else if (size > st->limit.bytes_max && st->limit.is_provisional) {
-        fail_stream(st, GRPC_UNAVAILABLE, "cannot verify the token yet; try another node");
     } else if (size > st->limit.bytes_max) {
-        char message[128];
-        snprintf(message, sizeof message,
-                 "request is too large: the message has %zu bytes, and this client's limit is %zu",
-                 size, st->limit.bytes_max);
-        fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
+        fail_oversized_message(st, size);
     } else if (is_complete && st->state == STREAM_OPENING) {
-        start_call(st, in);
+        start_or_queue_call(st, in);
     } else if (is_complete) {
         deliver_messages(st, in);
     } else if (st->input_ended) {
@@ -581,7 +605,7 @@ static void end_headers(struct grpc_stream *st)
 {
     const struct grpc_session *s = st->session;
     if (!is_grpc_request(st)) {
-        end_call(st);
+        mark_finished(st);
         set_status(st, GRPC_INTERNAL, "this node serves only gRPC over HTTP/2; use HTTP/1.1");
         submit_response(st, "415");
         return;
@@ -610,8 +634,11 @@ static int on_begin_frame(nghttp2_session *http2, const nghttp2_frame_hd *frame,
         return fail_session(s, "too many CONTINUATION frames");
     }
     /* Before version 1.49, nghttp2 rearranges a tree of all streams for each of these frames. */
-    if (frame->type == NGHTTP2_PRIORITY && ++s->priority_frames > PRIORITY_FRAMES_MAX) {
-        return fail_session(s, "too many PRIORITY frames");
+    if (frame->type == NGHTTP2_PRIORITY) {
+        s->priority_frames++;
+        if (s->priority_frames > PRIORITY_FRAMES_MAX) {
+            return fail_session(s, "too many PRIORITY frames");
+        }
     }
     if (nghttp2_session_get_outbound_queue_size(http2) > QUEUED_FRAMES_MAX) {
         return fail_session(s, "the client is not reading its responses");
@@ -728,7 +755,7 @@ static void free_stream(struct grpc_stream *st)
     struct grpc_session *s = st->session;
     bool is_call = st->state == STREAM_CALL;
     TAILQ_REMOVE(&s->streams, st, link);
-    end_call(st);
+    mark_finished(st);
     mark_answered(st);
     if (is_call) {
         st->callbacks->on_cancel(st->call);

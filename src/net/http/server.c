@@ -62,17 +62,17 @@ struct http_server {
     struct tls_plaintext_handler plaintext_handler;
     struct address address;
     LIST_HEAD(, http_call) calls;
-    uint32_t untimed_count[2];      /* of HTTP/1 and of gRPC calls; indexed by is_grpc */
-    struct share_pool grpc_streams; /* slots of long-lived gRPC calls */
-    bool is_shutting_down;          /* inside http_server_close() */
-    struct loop_timer *pause;       /* resumes accepting */
+    uint32_t untimed_http1_count, untimed_grpc_count; /* calls with is_untimed */
+    struct share_pool grpc_streams;                   /* slots of long-lived gRPC calls */
+    bool is_shutting_down;                            /* inside http_server_close() */
+    struct loop_timer *resume_timer;                  /* see on_accept_failed() */
     LIST_ENTRY(http_server) entry;
 };
 
 /* Lets the listener's error callback find its server, since evhttp owns the callback argument. */
 static LIST_HEAD(, http_server) servers = LIST_HEAD_INITIALIZER(servers);
 
-/* ---- requests ---- */
+/* ---- requests -------------------------------------------------------------------------------- */
 
 static const struct {
     enum evhttp_cmd_type evhttp_type;
@@ -120,11 +120,17 @@ static struct bufferevent *connection_of(const struct http_call *call)
     return call->grpc.stream != NULL ? call->grpc.connection : NULL;
 }
 
+/* Returns the server's count of untimed calls that use the same protocol as this one. */
+static uint32_t *untimed_counter(const struct http_call *call)
+{
+    return call->is_grpc ? &call->server->untimed_grpc_count : &call->server->untimed_http1_count;
+}
+
 static void unlink_call(struct http_call *call)
 {
     LIST_REMOVE(call, entry);
     if (call->is_untimed) {
-        call->server->untimed_count[call->is_grpc]--;
+        *untimed_counter(call) -= 1;
     }
     share_release(&call->grpc.slot);
     call->server = NULL;
@@ -255,6 +261,8 @@ static void on_grpc_call(void *ctx, struct bufferevent *connection, struct grpc_
     s->callbacks.on_request(s->callbacks.ctx, call, &r);
 }
 
+/* ---- properties of a call -------------------------------------------------------------------- */
+
 const char *http_target(const struct http_call *call)
 {
     const char *target = call->request == NULL ? NULL : evhttp_request_get_uri(call->request);
@@ -263,8 +271,11 @@ const char *http_target(const struct http_call *call)
 
 const char *http_header(const struct http_call *call, const char *name)
 {
+    if (call->grpc.stream != NULL) {
+        return grpc_stream_header(call->grpc.stream, name);
+    }
     if (call->request == NULL) {
-        return call->grpc.stream != NULL ? grpc_stream_header(call->grpc.stream, name) : NULL;
+        return NULL;
     }
     return evhttp_find_header(evhttp_request_get_input_headers(call->request), name);
 }
@@ -313,16 +324,16 @@ struct http_credentials http_credentials(const struct http_call *call)
         return (struct http_credentials){0};
     }
     return (struct http_credentials){
-        http_header(call, "Authorization"),
-        http_connections_certificate(call->server->connections, connection)};
+        .authorization = http_header(call, "Authorization"),
+        .certificate = http_connections_certificate(call->server->connections, connection)};
 }
 
 bool http_is_open(const struct http_call *call)
 {
-    char next;
     if (call->request == NULL) {
         return call->grpc.stream != NULL;
     }
+    char next;
     /* The result is 0 only at EOF. */
     return recv(bufferevent_getfd(request_connection(call->request)), &next, 1,
                 MSG_PEEK | MSG_DONTWAIT) != 0;
@@ -346,6 +357,8 @@ void *http_context(const struct http_call *call)
     return call->server->callbacks.ctx;
 }
 
+/* ---- users ----------------------------------------------------------------------------------- */
+
 /* Sets the user of a call. Returns false if the call has a user but its connection, which was
  * admitted when the headers arrived, has none. That happens if the user has too many
  * connections. */
@@ -356,19 +369,24 @@ static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id u
            http_connections_user(s->connections, grpc->connection) != SHARE_UNAUTHENTICATED;
 }
 
+/* Evicting a connection does not free the body of an admitted request, so a large body must be
+ * refused beforehand if the user has no memory left. */
+static bool has_memory_for_body(const struct http_call *call)
+{
+    return call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
+           !budget_is_spent(http_account(call));
+}
+
 bool http_admit(struct http_call *call, share_id user)
 {
     struct http_server *s = call->server;
-    bool has_slot = call->is_grpc ? admit_grpc(s, &call->grpc, user)
-                                  : http_connections_admit(s->connections,
-                                                           request_connection(call->request), user);
-    if (!has_slot) {
-        return false;
+    bool has_slot;
+    if (call->is_grpc) {
+        has_slot = admit_grpc(s, &call->grpc, user);
+    } else {
+        has_slot = http_connections_admit(s->connections, request_connection(call->request), user);
     }
-    /* Evicting a connection does not free the body of an admitted request, so a large body must be
-     * refused here if the user has no memory left. */
-    return call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
-           !budget_is_spent(http_account(call));
+    return has_slot && has_memory_for_body(call);
 }
 
 struct budget_account *http_account(const struct http_call *call)
@@ -382,9 +400,10 @@ share_id http_user(const struct http_call *call)
     if (call->is_grpc) {
         return call->grpc.user;
     }
-    return call->request == NULL ? SHARE_UNAUTHENTICATED
-                                 : http_connections_user(call->server->connections,
-                                                         request_connection(call->request));
+    if (call->request == NULL) {
+        return SHARE_UNAUTHENTICATED;
+    }
+    return http_connections_user(call->server->connections, request_connection(call->request));
 }
 
 /* ---- responses ------------------------------------------------------------------------------- */
@@ -405,6 +424,12 @@ static struct evhttp_request *detach_request(struct http_call *call)
     return request;
 }
 
+static void set_grpc_message(struct grpc_call *grpc, const char *message)
+{
+    free(grpc->message);
+    grpc->message = alloc_string(message);
+}
+
 void http_set_header(struct http_call *call, const char *name, const char *value)
 {
     if (call->request != NULL) {
@@ -421,8 +446,7 @@ void http_add_header(struct http_call *call, const char *name, const char *value
     } else if (strcasecmp(name, "grpc-status") == 0) {
         call->grpc.status = (unsigned)strtoul(value, NULL, 10);
     } else if (strcasecmp(name, "grpc-message") == 0) {
-        free(call->grpc.message);
-        call->grpc.message = alloc_string(value);
+        set_grpc_message(&call->grpc, value);
     }
 }
 
@@ -467,7 +491,7 @@ void http_fail_with_code(struct http_call *call, int status, const char *code, c
 {
     struct buffer body = {0};
     if (call->is_grpc) {
-        http_set_header(call, "grpc-message", message);
+        set_grpc_message(&call->grpc, message);
     }
     buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", code);
     json_add_text(&body, bytes_of_string(message));
@@ -482,7 +506,7 @@ void http_abort(struct http_call *call)
     call->on_sent = NULL;
     if (call->is_grpc) {
         call->grpc.status = GRPC_UNAVAILABLE;
-        http_set_header(call, "grpc-message", "the node has closed the stream; retry the call");
+        set_grpc_message(&call->grpc, "the node has closed the stream; retry the call");
     }
     if (call->request == NULL) {
         end_call(call);
@@ -493,7 +517,7 @@ void http_abort(struct http_call *call)
     shutdown(bufferevent_getfd(request_connection(call->request)), SHUT_RDWR);
 }
 
-/* ---- streams ---- */
+/* ---- streams --------------------------------------------------------------------------------- */
 
 bool http_can_stream(const struct http_call *call)
 {
@@ -506,7 +530,7 @@ bool http_can_stream(const struct http_call *call)
     }
     uint64_t capacity = call->is_grpc ? s->grpc_streams.capacity : s->options.connections_max;
     /* The last quarter is kept for short requests and administrators. */
-    return s->untimed_count[call->is_grpc] < capacity / 4 * 3;
+    return *untimed_counter(call) < capacity / 4 * 3;
 }
 
 /* A gRPC call also counts against its user's share. */
@@ -534,9 +558,9 @@ bool http_admit_stream(struct http_call *call, bool is_long_lived)
     if (grpc->stream != NULL && !grpc_stream_set_long_lived(grpc->stream)) {
         /* A retry on this connection would fail again, so the client must report the error. */
         grpc->status = GRPC_RESOURCE_EXHAUSTED;
-        http_set_header(call, "grpc-message",
-                        "cannot open the stream: the connection has too many long-lived calls; "
-                        "close some, or use another connection");
+        set_grpc_message(grpc,
+                         "cannot open the stream: the connection has too many long-lived calls; "
+                         "close some, or use another connection");
         end_call(call);
         return false;
     }
@@ -551,7 +575,7 @@ static void make_untimed(struct http_call *call)
     if (call->server == NULL) {
         return;
     }
-    call->server->untimed_count[call->is_grpc]++;
+    *untimed_counter(call) += 1;
     if (call->request != NULL) {
         struct bufferevent *bev = request_connection(call->request);
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
@@ -688,7 +712,7 @@ static void on_accept_failed(struct evconnlistener *listener, void *ctx)
     LIST_FOREACH (s, &servers, entry) {
         if (s->listener == listener) {
             evconnlistener_disable(listener);
-            loop_timer_set(s->pause, PAUSE_US);
+            loop_timer_set(s->resume_timer, PAUSE_US);
         }
     }
 }
@@ -778,7 +802,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
         return e;
     }
     s->listener = evhttp_bound_socket_get_listener(socket);
-    s->pause = loop_timer_new(loop, resume_accepting, s);
+    s->resume_timer = loop_timer_new(loop, resume_accepting, s);
     evconnlistener_set_error_cb(s->listener, on_accept_failed);
     LIST_INSERT_HEAD(&servers, s, entry);
     *out = s;
@@ -792,7 +816,7 @@ void http_server_close(struct http_server *s)
     }
     s->is_shutting_down = true;
     LIST_REMOVE(s, entry);
-    loop_timer_free(s->pause);
+    loop_timer_free(s->resume_timer);
     evhttp_free(s->http); /* This notifies open calls. */
     for (struct http_call *call = LIST_FIRST(&s->calls), *next; call != NULL; call = next) {
         next = LIST_NEXT(call, entry);
