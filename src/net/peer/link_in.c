@@ -9,7 +9,7 @@
 #include "base/assert.h"
 #include "net/wrong_port.h"
 
-enum { PONGS_MAX = 64 };
+enum { PONGS_MAX = 64 }; /* Limit on unsent replies to pings. */
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx);
 static void on_writable(evutil_socket_t fd, short what, void *ctx);
@@ -17,7 +17,12 @@ static void on_timer(void *ctx);
 
 static bool is_authenticated(const struct link_in *i)
 {
-    return i->state > LINK_IN_AUTHENTICATING;
+    return i->state != LINK_IN_ACCEPTED && i->state != LINK_IN_AUTHENTICATING;
+}
+
+static uint64_t dead_after_us(const struct link_in *i)
+{
+    return (uint64_t)i->links->options.dead_after_ms * 1000;
 }
 
 static void set_authenticated(struct link_in *i)
@@ -147,7 +152,7 @@ static void send_handshake_reply(struct link_in *i, enum err verdict, const stru
 
 /* Closes older connections from the same peer. They are stale, because a peer keeps only one
  * connection to this node at a time. */
-static void close_predecessor(struct link_in *i)
+static void close_predecessors(struct link_in *i)
 {
     struct link_in *other, *next;
     for (other = TAILQ_FIRST(&i->links->inbound); other != NULL; other = next) {
@@ -162,9 +167,9 @@ void link_in_admit(struct link_in *i)
 {
     i->state = LINK_IN_UP;
     i->received_us = links_now_us(i->links);
-    close_predecessor(i);
+    close_predecessors(i);
     event_add(i->readable, NULL);
-    loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
+    loop_timer_set(i->timer, dead_after_us(i));
 }
 
 /* Completes the handshake. The peer may send frames from now on, but they are not read while it is
@@ -175,7 +180,7 @@ static void accept_peer(struct link_in *i)
     if (dial_back_is_required(i)) {
         i->state = LINK_IN_VERIFYING;
         event_del(i->readable);
-        loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
+        loop_timer_set(i->timer, dead_after_us(i));
         link_out_probe(outbound);
     } else {
         link_in_admit(i);
@@ -207,7 +212,8 @@ static void handle_hello(struct link_in *i, struct bytes frame)
         link_in_close(i);
         return;
     }
-    e = dial_back_judge(i, links_check_peer(i->links, &i->peer, &errmsg), &errmsg);
+    e = links_check_peer(i->links, &i->peer, &errmsg);
+    e = dial_back_judge(i, e, &errmsg);
     if (e == ERR_OK) {
         accept_peer(i);
     } else if (e == ERR_NO_CLUSTER) {
@@ -263,7 +269,7 @@ static void audit_denial(struct link_in *i, enum err verdict, const char *reason
 }
 
 /* Rejects an unauthenticated peer with a fixed message that discloses nothing about this node. */
-static void deny(struct link_in *i, enum err verdict, const char *reason)
+static void reject_unauthenticated(struct link_in *i, enum err verdict, const char *reason)
 {
     struct handshake_reply reply = {.verdict = verdict};
     memcpy(reply.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
@@ -290,17 +296,18 @@ static void authenticate(struct link_in *i, struct bytes frame)
     enum err e = link_auth_check_key(l, &i->stream, ANY_MEMBER);
     enum link_proof proof = link_auth_check_proof(l, &i->stream, LINK_DIALER, frame);
     if (e == ERR_NOT_FOUND) {
-        deny(i, e, "the connecting node was removed from the cluster");
+        reject_unauthenticated(i, e, "the connecting node was removed from the cluster");
         return;
     }
     if (e != ERR_OK && !accepts_proof(l, proof)) {
         if (has_unknown_key(i)) {
             record_foreign_host(i);
         }
-        deny(i, ERR_DENIED,
-             "unknown key. If the accepting node missed membership changes, run moonkeeper join "
-             "--refresh there. New nodes need the same secret. After restore or recover, empty "
-             "the other data directories and join again (moonkeeper invite)");
+        reject_unauthenticated(
+            i, ERR_DENIED,
+            "unknown key. If the accepting node missed membership changes, run moonkeeper join "
+            "--refresh there. New nodes need the same secret. After restore or recover, empty "
+            "the other data directories and join again (moonkeeper invite)");
         return;
     }
     set_authenticated(i);
@@ -337,8 +344,9 @@ static void handle_first_frame(struct link_in *i, struct bytes frame)
     } else if (i->stream.tls != NULL) {
         authenticate(i, frame);
     } else if (i->links->options.tls != NULL) {
-        deny(i, ERR_INVALID,
-             "the peer port requires TLS. Use the same insecure setting on all nodes");
+        reject_unauthenticated(
+            i, ERR_INVALID,
+            "the peer port requires TLS. Use the same insecure setting on all nodes");
     } else {
         set_authenticated(i); /* Without TLS, the network is trusted. */
         handle_hello(i, frame);
@@ -388,7 +396,7 @@ static bool on_frame(void *ctx, struct slice frame)
         link_in_close(i);
         break;
     case LINK_IN_UP:
-        if (frame.size == 0) {
+        if (frame.size == 0) { /* An empty frame is a ping, and also serves as the reply. */
             reply_ping(i);
         } else {
             deliver(i, frame);
@@ -443,6 +451,15 @@ static void report_oversized_frame(struct link_in *i)
                      "separate ports");
 }
 
+static void report_failed_tls(struct link_in *i)
+{
+    log_warning(i, "connection closed: no handshake", ERR_UNREACHABLE,
+                tls_stream_error(i->stream.tls));
+    if (has_unknown_key(i)) {
+        record_foreign_host(i);
+    }
+}
+
 static void receive_frames(struct link_in *i)
 {
     i->received_us = links_now_us(i->links);
@@ -452,10 +469,7 @@ static void receive_frames(struct link_in *i)
         report_oversized_frame(i);
     }
     if (e == ERR_UNREACHABLE && !is_authenticated(i) && i->stream.tls != NULL) {
-        log_warning(i, "connection closed: no handshake", e, tls_stream_error(i->stream.tls));
-        if (has_unknown_key(i)) {
-            record_foreign_host(i);
-        }
+        report_failed_tls(i);
     }
     if (e != ERR_OK) {
         link_in_close(i);
@@ -466,6 +480,8 @@ static void receive_frames(struct link_in *i)
         event_add(i->writable, NULL);
     }
 }
+
+/* ---- events ---------------------------------------------------------------------------------- */
 
 static void on_step(void *connection)
 {
@@ -479,7 +495,8 @@ static void on_evict(void *connection)
     link_in_close(connection);
 }
 
-const struct admission_callbacks link_in_admission_callbacks = {on_step, on_evict};
+const struct admission_callbacks link_in_admission_callbacks = {.on_step = on_step,
+                                                                .on_evict = on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
@@ -508,7 +525,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
 static void on_timer(void *ctx)
 {
     struct link_in *i = ctx;
-    uint64_t dead_us = (uint64_t)i->links->options.dead_after_ms * 1000;
+    uint64_t dead_us = dead_after_us(i);
     uint64_t silent_us = links_now_us(i->links) - i->received_us;
     /* The timer is not reset for each read, so it can expire on a link that is still in use. */
     if (i->state == LINK_IN_UP && silent_us < dead_us) {

@@ -100,6 +100,8 @@ void link_out_free(struct link_out *o)
     free(o);
 }
 
+/* ---- failures -------------------------------------------------------------------------------- */
+
 /* Calls on_down() if the owner believes that the link is up. The callback may drop the link. */
 static void report_down(struct link_out *o)
 {
@@ -109,8 +111,9 @@ static void report_down(struct link_out *o)
     }
 }
 
-/* Returns an exponential backoff with jitter, so that nodes do not reconnect in lockstep. */
-static uint32_t next_backoff_us(struct link_out *o)
+/* Returns the next delay and doubles the one after it. The delay has jitter, so that nodes do not
+ * reconnect in lockstep. */
+static uint32_t advance_backoff(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
     uint32_t max_us = options->backoff_max_ms * 1000;
@@ -123,12 +126,20 @@ static uint32_t next_backoff_us(struct link_out *o)
 static void retry_later(struct link_out *o)
 {
     disconnect(o);
-    loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : next_backoff_us(o));
+    loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : advance_backoff(o));
 }
 
-/* Records a failure that is normal while a peer is down. Logs once per outage, after a grace period
- * for peers that are still starting. */
-static void record_failure(struct link_out *o, const char *reason)
+/* Closes the connection, and dials again without a backoff. */
+static void redial(struct link_out *o)
+{
+    disconnect(o);
+    o->backoff_us = 0;
+    loop_timer_set(o->timer, 0); /* The timer callback also reports the link as down. */
+}
+
+/* Records a failed attempt that is normal while a peer is down. Logs once per outage, after a
+ * grace period for peers that are still starting. */
+static void record_unreachable(struct link_out *o, const char *reason)
 {
     uint64_t now_us = links_now_us(o->links);
     o->err = err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
@@ -138,6 +149,19 @@ static void record_failure(struct link_out *o, const char *reason)
         o->outage_logged = true;
         log_warn(o->links->log, "cannot reach peer", log_text("peer", o->name),
                  log_text("address", o->address), log_text("reason", reason));
+    }
+}
+
+/* Records any other failed attempt. Logs from the first occurrence on, under a rate limit. */
+static void record_error(struct link_out *o, const char *message, enum err e, const char *reason)
+{
+    o->err = err_format(&o->error, e, "%s", reason);
+    if (o->down_since_us == 0) {
+        o->down_since_us = links_now_us(o->links);
+    }
+    if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
+        log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
+                 log_text("err", err_name(e)), log_text("reason", reason));
     }
 }
 
@@ -159,23 +183,14 @@ static void fail_link(struct link_out *o, const char *reason)
     if (o->state == LINK_UP) {
         record_loss(o, reason);
     } else {
-        record_failure(o, reason);
+        record_unreachable(o, reason);
     }
     if (was_stable) {
-        disconnect(o);
-        o->backoff_us = 0;
-        loop_timer_set(o->timer, 0);
+        redial(o);
     } else {
         retry_later(o);
     }
     report_down(o);
-}
-
-static void redial(struct link_out *o)
-{
-    disconnect(o);
-    o->backoff_us = 0;
-    loop_timer_set(o->timer, 0); /* The timer callback also reports the link as down. */
 }
 
 void link_out_set_address(struct link_out *o, const char *address)
@@ -206,20 +221,6 @@ void link_out_retry_now(struct link_out *o)
 
 /* ---- dialing --------------------------------------------------------------------------------- */
 
-/* Records a failed attempt. Unlike record_failure(), logs from the first occurrence on, under a
- * rate limit. */
-static void report_error(struct link_out *o, const char *message, enum err e, const char *reason)
-{
-    o->err = err_format(&o->error, e, "%s", reason);
-    if (o->down_since_us == 0) {
-        o->down_since_us = links_now_us(o->links);
-    }
-    if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
-        log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
-                 log_text("err", err_name(e)), log_text("reason", reason));
-    }
-}
-
 /* Makes a socket the link's connection, and waits until it is connected. */
 static void attach_socket_take(struct link_out *o, int fd)
 {
@@ -237,7 +238,7 @@ static void connect_next(struct link_out *o)
 {
     int fd = socket_connect_next(&o->candidates);
     if (fd < 0) {
-        report_error(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
+        record_error(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
         retry_later(o);
         return;
     }
@@ -261,7 +262,7 @@ static void on_resolved(void *ctx, const struct address_list *to, const struct e
     struct link_out *o = ctx;
     o->resolver = NULL;
     if (to == NULL) {
-        report_error(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
+        record_error(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
         retry_later(o);
     } else {
         o->candidates = *to;
@@ -277,7 +278,7 @@ static void dial(struct link_out *o)
     if (address_list_remaining(&o->candidates) > 0) {
         connect_next(o);
     } else if (address_parse(o->address, 0, &address, &errmsg) != ERR_OK) {
-        report_error(o, "cannot dial peer", ERR_INVALID, errmsg.text);
+        record_error(o, "cannot dial peer", ERR_INVALID, errmsg.text);
         retry_later(o);
     } else if (address_resolve_numeric(&address, &to) == ERR_OK) {
         o->candidates = (struct address_list){.at = {to}, .count = 1};
@@ -367,11 +368,11 @@ static void send_hello(struct link_out *o)
 }
 
 /* Uses the maximum backoff after either side rejects the handshake. */
-static void reject(struct link_out *o, enum err e, const char *reason)
+static void retry_after_rejection(struct link_out *o, enum err e, const char *reason)
 {
     o->stats.rejected = e;
     o->backoff_us = o->links->options.backoff_max_ms * 1000;
-    report_error(o, "no link to peer: handshake rejected", e, reason);
+    record_error(o, "no link to peer: handshake rejected", e, reason);
     retry_later(o);
 }
 
@@ -396,14 +397,16 @@ static void authenticate(struct link_out *o)
     } else if (e == ERR_OK) {
         finish_authentication(o);
     } else if (expects_new_node(o)) {
-        reject(o, ERR_DENIED,
-               "cannot authenticate the new node. It must join with an empty data directory and a "
-               "token (moonkeeper invite)");
+        retry_after_rejection(
+            o, ERR_DENIED,
+            "cannot authenticate the new node. It must join with an empty data directory and a "
+            "token (moonkeeper invite)");
     } else {
-        reject(o, ERR_DENIED,
-               "the process at this address does not have the member's key. If the member lost its "
-               "data directory or key.pem, run moonkeeper members replace. If this node missed "
-               "membership changes, run moonkeeper join --refresh");
+        retry_after_rejection(
+            o, ERR_DENIED,
+            "the process at this address does not have the member's key. If the member lost its "
+            "data directory or key.pem, run moonkeeper members replace. If this node missed "
+            "membership changes, run moonkeeper join --refresh");
     }
 }
 
@@ -510,7 +513,7 @@ static bool handle_reply(struct link_out *o, struct bytes frame)
     enum err e = handshake_reply_decode(frame, &reply);
     link_auth_copy_key(&o->stream, &reply.self);
     if (e != ERR_OK) {
-        reject(o, e, "malformed handshake reply");
+        retry_after_rejection(o, e, "malformed handshake reply");
         return false;
     }
     if (reply.verdict == ERR_NO_CLUSTER && queue_bootstrap(o, &reply.self)) {
@@ -523,7 +526,7 @@ static bool handle_reply(struct link_out *o, struct bytes frame)
     }
     e = check_handshake_reply(o, &reply, &errmsg);
     if (e != ERR_OK) {
-        reject(o, e, errmsg.text);
+        retry_after_rejection(o, e, errmsg.text);
         return false;
     }
     dial_back_connected(o, &reply.self.incarnation);
@@ -542,15 +545,25 @@ static bool handle_proof(struct link_out *o, struct bytes frame)
     if (is_member || (expects_new_node(o) && proof == LINK_PROOF_VALID)) {
         finish_authentication(o);
     } else {
-        reject(o, ERR_DENIED,
-               "the peer did not prove that it knows the bootstrap secret. Configure the same "
-               "secret on both nodes. If the cluster already exists, use moonkeeper invite or "
-               "moonkeeper members replace");
+        retry_after_rejection(
+            o, ERR_DENIED,
+            "the peer did not prove that it knows the bootstrap secret. Configure the same "
+            "secret on both nodes. If the cluster already exists, use moonkeeper invite or "
+            "moonkeeper members replace");
     }
     return o->state == LINK_HANDSHAKE;
 }
 
 /* ---- events ---------------------------------------------------------------------------------- */
+
+/* Adds a sample to a moving average, which is 0 before the first one. */
+static uint64_t smooth_round_trip(uint64_t average_us, uint64_t sample_us)
+{
+    if (average_us == 0) {
+        return sample_us;
+    }
+    return (average_us * (ROUND_TRIP_WEIGHT - 1) + sample_us) / ROUND_TRIP_WEIGHT;
+}
 
 static void handle_pong(struct link_out *o)
 {
@@ -559,13 +572,9 @@ static void handle_pong(struct link_out *o)
     }
     uint64_t now_us = links_now_us(o->links);
     uint64_t sent_us = window_record_pong(&o->window, now_us);
-    uint64_t took_us = now_us - sent_us;
     link_rescue_stop(o);
     dial_back_ping_replied(o, sent_us);
-    uint64_t *smoothed = &o->stats.round_trip_us;
-    *smoothed = *smoothed == 0
-                    ? took_us
-                    : (*smoothed * (ROUND_TRIP_WEIGHT - 1) + took_us) / ROUND_TRIP_WEIGHT;
+    o->stats.round_trip_us = smooth_round_trip(o->stats.round_trip_us, now_us - sent_us);
     if (o->backlog.count > 0) {
         mark_dirty(o); /* The pong may have opened the window. */
     }
@@ -578,7 +587,7 @@ static bool on_frame(void *ctx, struct slice frame)
     uint64_t version;
     if (o->state != LINK_UP &&
         handshake_check_version(slice_bytes(frame), &version, &errmsg) != ERR_OK) {
-        reject(o, ERR_VERSION, errmsg.text);
+        retry_after_rejection(o, ERR_VERSION, errmsg.text);
         return false;
     }
     if (o->state == LINK_AUTHENTICATING) {
@@ -630,9 +639,15 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
-/* Runs every ping_after_ms while the link is up. Sends a ping, or else deals with an unanswered
- * one: starts a rescue, and fails the link after dead_after_ms. Also ends the grace period of a
- * move. */
+static bool is_ping_overdue(const struct link_out *o, uint64_t now_us)
+{
+    uint64_t dead_us = (uint64_t)o->links->options.dead_after_ms * 1000;
+    return o->window.pings_count > 0 && now_us - o->window.pings[0].sent_us >= dead_us;
+}
+
+/* Runs every ping_after_ms while the link is up, and sends a ping. If the previous one is still
+ * unanswered, it tries a second connection instead (link_rescue.c), and fails the link after
+ * dead_after_ms. It also redials when ADDRESS_GRACE_US has passed since an address change. */
 static void check_liveness(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
@@ -641,8 +656,7 @@ static void check_liveness(struct link_out *o)
         redial(o);
         return;
     }
-    if (o->window.pings_count > 0 &&
-        now_us - o->window.pings[0].sent_us >= (uint64_t)options->dead_after_ms * 1000) {
+    if (is_ping_overdue(o, now_us)) {
         fail_link(o, "silent");
         return;
     }
@@ -680,7 +694,7 @@ static void on_timer(void *ctx)
     case LINK_TLS:
     case LINK_AUTHENTICATING:
     case LINK_HANDSHAKE:
-        report_error(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
+        record_error(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
         retry_later(o);
         break;
     case LINK_UP:
@@ -691,7 +705,7 @@ static void on_timer(void *ctx)
     }
 }
 
-/* ---- sending ---- */
+/* ---- sending --------------------------------------------------------------------------------- */
 
 /* An empty queue accepts a frame of any size, because a frame may be larger than the limit. */
 static bool has_capacity(const struct link_out *o, size_t size_bytes)
