@@ -16,6 +16,7 @@
 #include "wire/reader.h"
 
 enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20, NOTICE_BYTES_MAX = 200 };
+#define NO_DEADLINE UINT64_MAX
 
 struct rpc_client {
     struct stream stream;
@@ -32,13 +33,18 @@ struct rpc_client {
     bool wrong_port; /* not a client port, so no request was executed */
 };
 
-/* ---- waiting ---- */
+/* ---- waiting --------------------------------------------------------------------------------- */
 
-/* Returns UINT64_MAX, which means no deadline, if the sum would overflow. */
+/* Returns NO_DEADLINE if the sum would overflow. */
 static uint64_t deadline_after(const struct rpc_client *c, uint64_t timeout_us)
 {
     uint64_t now_us = clock_now_us(&c->clock);
-    return timeout_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + timeout_us;
+    return timeout_us > UINT64_MAX - now_us ? NO_DEADLINE : now_us + timeout_us;
+}
+
+static uint64_t time_left_us(uint64_t now_us, uint64_t deadline_us)
+{
+    return deadline_us > now_us ? deadline_us - now_us : 0;
 }
 
 /* Waits for poll events on the socket, which take precedence over a cancellation. Errors: TIMEOUT,
@@ -47,11 +53,10 @@ static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_u
                          struct errmsg *errmsg)
 {
     for (;;) {
-        uint64_t now_us = clock_now_us(&c->clock);
-        uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
+        uint64_t left_us = time_left_us(clock_now_us(&c->clock), deadline_us);
         struct timespec left = {.tv_sec = (time_t)(left_us / 1000000),
                                 .tv_nsec = (long)(left_us % 1000000) * 1000};
-        bool forever = deadline_us == UINT64_MAX;
+        bool forever = deadline_us == NO_DEADLINE;
         struct pollfd p[] = {{.fd = c->stream.fd, .events = events},
                              {.fd = c->cancel_fd, .events = POLLIN}};
         int ready = ppoll(p, 2, forever ? NULL : &left, NULL);
@@ -67,7 +72,7 @@ static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_u
     }
 }
 
-/* ---- connecting ---- */
+/* ---- connecting ------------------------------------------------------------------------------ */
 
 static enum err run_tls_handshake(struct rpc_client *c, struct rpc_client_keys keys,
                                   uint64_t deadline_us, struct errmsg *errmsg)
@@ -109,7 +114,7 @@ static enum err connect_next(struct rpc_client *c, struct address_list *list, ui
     if (c->stream.fd >= 0) {
         /* Divide the remaining time so that an unresponsive address cannot use all of it. */
         uint64_t now_us = clock_now_us(&c->clock);
-        uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
+        uint64_t left_us = time_left_us(now_us, deadline_us);
         uint64_t attempts = address_list_remaining(list) + 1; /* including this one */
         enum err e = wait_for(c, POLLOUT, now_us + left_us / attempts, errmsg);
         if (e != ERR_OK) {
@@ -199,7 +204,7 @@ void rpc_client_close(struct rpc_client *c)
     free(c);
 }
 
-/* ---- messages ---- */
+/* ---- messages -------------------------------------------------------------------------------- */
 
 uint32_t rpc_client_queue(struct rpc_client *c, const char *method, struct bytes params)
 {
@@ -287,32 +292,52 @@ static bool is_wrong_port_notice(const struct rpc_message *m)
     return m->type == RPC_NOTIFY && bytes_is(m->method, WRONG_PORT_METHOD);
 }
 
+/* Returns the input that has not been returned as a message yet. */
+static struct bytes unused_input(const struct rpc_client *c)
+{
+    if (c->in_used == 0) { /* Avoids arithmetic on the NULL of an empty buffer. */
+        return buffer_bytes(&c->in);
+    }
+    return bytes_of(c->in.data + c->in_used, c->in.size - c->in_used);
+}
+
+/* Consumes the next message of the buffered input. Errors: TRUNCATED if more input is needed, and
+ * the others of rpc_scan() and rpc_decode(). */
+static enum err parse_message(struct rpc_client *c, struct rpc_message *out)
+{
+    const struct bytes input = unused_input(c);
+    size_t size = 0;
+    enum err e = rpc_scan(&c->scan, input, MESSAGE_BYTES_MAX, READER_DEPTH_MAX, &size);
+    if (e == ERR_OK || c->scan.position > 0) {
+        c->is_rpc = true;
+    }
+    if (e != ERR_OK) {
+        return e;
+    }
+    c->in_used += size;
+    return rpc_decode(bytes_of(input.data, size), out);
+}
+
+/* Returns the error for input that parse_message() has rejected with e. */
+static enum err report_malformed_input(struct rpc_client *c, enum err e, struct errmsg *errmsg)
+{
+    if (!c->is_rpc) {
+        return report_wrong_protocol(c, unused_input(c), errmsg);
+    }
+    return err_format(errmsg, ERR_UNREACHABLE, "cannot read the response from %s: %s", c->address,
+                      err_message(e));
+}
+
 static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct rpc_message *out,
                               struct errmsg *errmsg)
 {
     for (;;) {
-        struct bytes rest = buffer_bytes(&c->in);
-        if (c->in_used > 0) { /* Avoids arithmetic on the NULL of an empty buffer. */
-            rest = bytes_of(c->in.data + c->in_used, c->in.size - c->in_used);
-        }
-        size_t size = 0;
-        enum err e = rpc_scan(&c->scan, rest, MESSAGE_BYTES_MAX, READER_DEPTH_MAX, &size);
-        if (e == ERR_OK || c->scan.position > 0) {
-            c->is_rpc = true;
-        }
-        if (e == ERR_OK) {
-            e = rpc_decode(bytes_of(rest.data, size), out);
-            c->in_used += size;
-        }
+        enum err e = parse_message(c, out);
         if (e == ERR_OK) {
             return is_wrong_port_notice(out) ? report_wrong_port(c, out, errmsg) : ERR_OK;
         }
-        if (e != ERR_TRUNCATED && c->is_rpc) {
-            return err_format(errmsg, ERR_UNREACHABLE, "cannot read the response from %s: %s",
-                              c->address, err_message(e));
-        }
         if (e != ERR_TRUNCATED) {
-            return report_wrong_protocol(c, rest, errmsg);
+            return report_malformed_input(c, e, errmsg);
         }
         buffer_consume(&c->in, c->in_used); /* This invalidates previously returned views. */
         c->in_used = 0;

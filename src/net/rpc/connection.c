@@ -77,7 +77,8 @@ static void on_evict(void *connection)
     rpc_connection_close(connection);
 }
 
-const struct admission_callbacks rpc_connection_admission_callbacks = {on_step, on_evict};
+const struct admission_callbacks rpc_connection_admission_callbacks = {.on_step = on_step,
+                                                                       .on_evict = on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
@@ -190,65 +191,7 @@ void rpc_connection_close(struct rpc_connection *c)
     rpc_connection_free_if_unused(c);
 }
 
-/* ---- input ----------------------------------------------------------------------------------- */
-
-static void log_close(struct rpc_connection *c, enum err e, const char *reason)
-{
-    struct rpc_server *s = c->server;
-    if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
-        char text[ADDRESS_TEXT_MAX];
-        log_warn(s->log, "client connection closed", log_text("err", err_name(e)),
-                 log_text("client", socket_address_text(&c->from, text)),
-                 log_text("reason", reason), log_u64("suppressed", s->warnings.last_suppressed));
-    }
-}
-
-/* Closes a connection whose input does not begin like a request, after sending a hint in case the
- * client has chosen the wrong port. */
-static void reject_connection(struct rpc_connection *c, enum err e, struct bytes input)
-{
-    log_close(c, e,
-              e == ERR_TOO_LARGE ? "oversized message"
-                                 : wrong_port_guess(input, "not MessagePack-RPC"));
-    wrong_port_reply(&c->stream, input,
-                     "this is the client port (MessagePack-RPC) of a moonkeeper node; HTTP uses a "
-                     "separate port");
-    rpc_connection_close(c);
-}
-
-/* Sends an error for an oversized or malformed request. Returns false if its ID is unreadable. */
-static bool reject_request(struct rpc_connection *c, enum err e, struct bytes input)
-{
-    uint32_t msgid;
-    char text[128];
-    if (!rpc_peek_request_id(input, &msgid)) {
-        return false;
-    }
-    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED && c->is_login_postponed) {
-        e = ERR_BUSY;
-        snprintf(text, sizeof text, RPC_LOGIN_POSTPONED);
-    } else if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
-        e = ERR_DENIED;
-        snprintf(
-            text, sizeof text,
-            "cannot accept more than %d bytes before authentication. Log in with a token first.",
-            UNAUTHENTICATED_BYTES_MAX);
-    } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
-        snprintf(text, sizeof text, RPC_TOO_MANY_VALUES);
-    } else if (e == ERR_TOO_LARGE) {
-        snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
-                 c->server->options.frame_bytes_max);
-    } else {
-        snprintf(text, sizeof text,
-                 "requests must be [0, msgid, method, params], nested at most %d levels deep",
-                 READER_DEPTH_MAX);
-    }
-    const struct rpc_error error = {.code = bytes_of_string(err_name(e)),
-                                    .message = bytes_of_string(text)};
-    rpc_write_error(&c->out, msgid, &error);
-    rpc_connection_mark_dirty(c);
-    return true;
-}
+/* ---- backpressure ---------------------------------------------------------------------------- */
 
 /* A connection without unsent output always has capacity, so that it still gets one reply at a time
  * while its account is at the soft limit. */
@@ -296,6 +239,78 @@ void rpc_connection_resume(struct rpc_connection *c)
     }
 }
 
+/* ---- invalid input --------------------------------------------------------------------------- */
+
+static void log_close(struct rpc_connection *c, enum err e, const char *reason)
+{
+    struct rpc_server *s = c->server;
+    if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
+        char text[ADDRESS_TEXT_MAX];
+        log_warn(s->log, "client connection closed", log_text("err", err_name(e)),
+                 log_text("client", socket_address_text(&c->from, text)),
+                 log_text("reason", reason), log_u64("suppressed", s->warnings.last_suppressed));
+    }
+}
+
+/* Closes a connection whose input does not begin like a request, after sending a hint in case the
+ * client has chosen the wrong port. */
+static void close_with_hint(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    log_close(c, e,
+              e == ERR_TOO_LARGE ? "oversized message"
+                                 : wrong_port_guess(input, "not MessagePack-RPC"));
+    wrong_port_reply(&c->stream, input,
+                     "this is the client port (MessagePack-RPC) of a moonkeeper node; HTTP uses a "
+                     "separate port");
+    rpc_connection_close(c);
+}
+
+/* Sends an error for an oversized or malformed request. Returns false if its ID is unreadable. */
+static bool send_request_error(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    uint32_t msgid;
+    char text[128];
+    if (!rpc_peek_request_id(input, &msgid)) {
+        return false;
+    }
+    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED && c->is_login_postponed) {
+        e = ERR_BUSY;
+        snprintf(text, sizeof text, RPC_LOGIN_POSTPONED);
+    } else if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
+        e = ERR_DENIED;
+        snprintf(
+            text, sizeof text,
+            "cannot accept more than %d bytes before authentication. Log in with a token first.",
+            UNAUTHENTICATED_BYTES_MAX);
+    } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
+        snprintf(text, sizeof text, RPC_TOO_MANY_VALUES);
+    } else if (e == ERR_TOO_LARGE) {
+        snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
+                 c->server->options.frame_bytes_max);
+    } else {
+        snprintf(text, sizeof text,
+                 "requests must be [0, msgid, method, params], nested at most %d levels deep",
+                 READER_DEPTH_MAX);
+    }
+    const struct rpc_error error = {.code = bytes_of_string(err_name(e)),
+                                    .message = bytes_of_string(text)};
+    rpc_write_error(&c->out, msgid, &error);
+    rpc_connection_mark_dirty(c);
+    return true;
+}
+
+/* Gives up on the rest of the input. If the client gets an error response, closing immediately
+ * could lose it, so the connection discards its input until EOF or the timeout. */
+static void reject_input(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    c->discarding = send_request_error(c, e, input);
+    if (!c->discarding) {
+        close_with_hint(c, e, input);
+    }
+}
+
+/* ---- requests -------------------------------------------------------------------------------- */
+
 /* Finds the end of the next request and enforces the size limits. Sets *size only if the whole
  * request has arrived. Errors: same as rpc_scan(). */
 static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
@@ -317,14 +332,30 @@ static enum err decode_request(struct bytes message, struct rpc_message *out)
     return e == ERR_OK && out->type == RPC_RESPONSE ? ERR_INVALID : e;
 }
 
-/* Gives up on the rest of the input. If the client gets an error response, closing immediately
- * could lose it, so the connection discards its input until EOF or the timeout. */
-static void reject_input(struct rpc_connection *c, enum err e, struct bytes input)
+/* Dispatches the request at the start of input, or answers it with an error, and returns its size.
+ * Returns 0 if the request is incomplete, or if all further input has been rejected. */
+static size_t dispatch_request(struct rpc_connection *c, struct bytes input)
 {
-    c->discarding = reject_request(c, e, input);
-    if (!c->discarding) {
-        reject_connection(c, e, input);
+    size_t size = 0;
+    struct rpc_message m;
+    enum err e = scan_request(c, input, &size);
+    if (e == ERR_TRUNCATED) {
+        return 0;
     }
+    if (e == ERR_OK) {
+        e = decode_request(bytes_of(input.data, size), &m);
+    }
+    if (e == ERR_OK) {
+        rpc_server_dispatch(c, &m);
+        return size;
+    }
+    /* If the end of an oversized request is known, the connection remains usable. */
+    bool can_skip = e == ERR_TOO_LARGE && size > 0;
+    if (can_skip && send_request_error(c, e, input)) {
+        return size;
+    }
+    reject_input(c, e, input);
+    return 0;
 }
 
 /* Dispatches the complete messages in input, until the time slice ends or backpressure pauses the
@@ -343,26 +374,11 @@ static size_t dispatch_input(struct rpc_connection *c, struct bytes input)
             pause_reading(c);
             break;
         }
-        struct bytes rest = bytes_of(input.data + used, input.size - used);
-        size_t size = 0;
-        struct rpc_message m;
-        enum err e = scan_request(c, rest, &size);
-        if (e == ERR_TRUNCATED) {
-            break;
-        }
-        if (e == ERR_OK) {
-            e = decode_request(bytes_of(rest.data, size), &m);
-        }
-        if (e == ERR_TOO_LARGE && size > 0 && reject_request(c, e, rest)) {
-            used += size; /* The request is complete, so the connection remains usable. */
-            continue;
-        }
-        if (e != ERR_OK) {
-            reject_input(c, e, rest);
+        size_t size = dispatch_request(c, bytes_of(input.data + used, input.size - used));
+        if (size == 0) {
             break;
         }
         used += size;
-        rpc_server_dispatch(c, &m);
     }
     /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): busy prevents freeing */
     return c->discarding ? input.size : used;
@@ -385,6 +401,8 @@ static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_
     }
     rpc_server_charge(c);
 }
+
+/* ---- reading --------------------------------------------------------------------------------- */
 
 /* Handles EOF. Pending requests still get replies, since the client may have only half-closed; a
  * full close is detected on the next write. */
@@ -478,35 +496,50 @@ static size_t read_some(struct rpc_connection *c)
     return 0;
 }
 
-/* Dispatches the backlog if there is one, and otherwise the result of one read. */
+/* Dispatches the complete messages in input, and buffers the rest. */
+static void consume_input(struct rpc_connection *c, struct bytes input)
+{
+    size_t used = dispatch_input(c, input);
+    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
+        buffer_remainder(c, input, used);
+    }
+}
+
+static void consume_backlog(struct rpc_connection *c)
+{
+    c->backlog = false;
+    /* epoll does not report data that the TLS layer has already buffered. */
+    if (stream_has_more(&c->stream)) {
+        mark_ready(c);
+    }
+    consume_input(c, buffer_bytes(&c->in));
+}
+
+static void consume_new_input(struct rpc_connection *c)
+{
+    size_t got = read_some(c);
+    if (got == 0 || c->discarding) {
+        return;
+    }
+    /* Parse in the scratch buffer, unless the data continues an incomplete message. */
+    struct bytes input = bytes_of(c->server->scratch, got);
+    if (c->in.size > 0) {
+        buffer_add_bytes(&c->in, input);
+        input = buffer_bytes(&c->in);
+    }
+    c->active_us = clock_now_us(&c->server->clock);
+    consume_input(c, input);
+}
+
 static void process_input(struct rpc_connection *c)
 {
-    struct bytes input = buffer_bytes(&c->in);
     if (c->paused) {
         return;
     }
     if (c->backlog) {
-        c->backlog = false;
-        /* epoll does not report data that the TLS layer has already buffered. */
-        if (stream_has_more(&c->stream)) {
-            mark_ready(c);
-        }
+        consume_backlog(c);
     } else {
-        size_t got = read_some(c);
-        if (got == 0 || c->discarding) {
-            return;
-        }
-        /* Parse in the scratch buffer, unless the data continues an incomplete message. */
-        input = bytes_of(c->server->scratch, got);
-        if (c->in.size > 0) {
-            buffer_add_bytes(&c->in, input);
-            input = buffer_bytes(&c->in);
-        }
-        c->active_us = clock_now_us(&c->server->clock);
-    }
-    size_t used = dispatch_input(c, input);
-    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
-        buffer_remainder(c, input, used);
+        consume_new_input(c);
     }
 }
 
@@ -541,6 +574,18 @@ static void reset_output(struct rpc_connection *c)
     }
 }
 
+/* Keeps the unsent output until on_writable(). */
+static void wait_until_writable(struct rpc_connection *c)
+{
+    /* Removing the sent bytes moves the others, so wait until those are the smaller part. */
+    if (c->out_sent > c->out.size / 2) {
+        buffer_consume(&c->out, c->out_sent);
+        c->out_sent = 0;
+    }
+    c->blocked = true;
+    event_add(c->writable, NULL);
+}
+
 void rpc_connection_flush(struct rpc_connection *c)
 {
     size_t unsent = rpc_connection_unsent(c);
@@ -562,13 +607,7 @@ void rpc_connection_flush(struct rpc_connection *c)
             stream_shutdown(&c->stream);
         }
     } else {
-        /* Removing the sent bytes moves the others, so wait until those are the smaller part. */
-        if (c->out_sent > c->out.size / 2) {
-            buffer_consume(&c->out, c->out_sent);
-            c->out_sent = 0;
-        }
-        c->blocked = true;
-        event_add(c->writable, NULL);
+        wait_until_writable(c);
     }
     rpc_server_charge(c);
     report_drain(c);

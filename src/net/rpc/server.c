@@ -14,11 +14,12 @@
 enum {
     INTAKE_US = 1000, /* time budget per round for reading clients */
     TICK_US = 1000000,
+    REQUEST_BYTES_PER_S_MIN = 16 << 10, /* input extends request_ms at this rate */
     SPARE_CALLS_MAX = 4096,
     CONNECTION_LIMIT_FACTOR = 16, /* hard limit per connection, as a multiple of output_bytes_max */
 };
 
-/* ---- calls ---- */
+/* ---- calls ----------------------------------------------------------------------------------- */
 
 static struct rpc_call *alloc_call(struct rpc_server *s)
 {
@@ -76,7 +77,7 @@ static void end_call(struct rpc_call *call)
     rpc_connection_close_if_done(c);
 }
 
-/* ---- users ---- */
+/* ---- users ----------------------------------------------------------------------------------- */
 
 static enum rpc_class class_of(share_id user)
 {
@@ -86,23 +87,14 @@ static enum rpc_class class_of(share_id user)
     return user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
 }
 
-void rpc_server_identify(struct rpc_connection *c)
+/* Moves the connection's slot and charges to a user. If the user has too many connections, this one
+ * becomes unauthenticated. */
+static void set_user(struct rpc_connection *c, share_id user)
 {
     struct rpc_server *s = c->server;
-    const struct authenticator *a = s->options.authenticator;
-    /* The authenticator examines a connection through a call, so it gets a temporary one. */
-    share_id user = a->identify_rpc(a->ctx, &(struct rpc_call){.connection = c});
-    /* A client that loses its authentication below gets the full time to log in again. */
-    if (c->class != RPC_CLASS_UNAUTHENTICATED) {
-        c->login_deadline_us = clock_now_us(&s->clock) + AUTHENTICATION_TIMEOUT_US;
-    }
-    if (c->class == RPC_CLASS_USER && c->user == user) {
-        return;
-    }
     share_release(&c->slot);
     c->user = user;
     if (user != SHARE_UNAUTHENTICATED && !share_acquire(&s->slots, user, 1, &c->slot)) {
-        /* The user has too many connections. */
         c->user = SHARE_UNAUTHENTICATED;
         c->has_identity = false;
         s->rejected_total++;
@@ -111,6 +103,22 @@ void rpc_server_identify(struct rpc_connection *c)
     c->account = budget_account(s->options.budget, c->user);
     rpc_connection_update_applicant(c);
     rpc_server_charge(c);
+}
+
+void rpc_server_identify(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    const struct authenticator *a = s->options.authenticator;
+    /* The authenticator examines a connection through a call, so it gets a temporary one. */
+    share_id user = a->identify_rpc(a->ctx, &(struct rpc_call){.connection = c});
+    /* A client that loses its authentication in set_user() gets the full time to log in again. */
+    if (c->class != RPC_CLASS_UNAUTHENTICATED) {
+        c->login_deadline_us = clock_now_us(&s->clock) + AUTHENTICATION_TIMEOUT_US;
+    }
+    if (c->class == RPC_CLASS_USER && c->user == user) {
+        return;
+    }
+    set_user(c, user);
 }
 
 bool rpc_call_admit(struct rpc_call *call)
@@ -277,10 +285,11 @@ static bool expects_reply(const struct rpc_call *call)
 static bool exceeds_output_limit(const struct rpc_call *call, size_t size)
 {
     const struct rpc_connection *c = call->connection;
-    return size > BUDGET_SMALL_BYTES &&
-           (budget_is_exceeded(c->account) ||
-            rpc_connection_unsent(c) >
-                (size_t)CONNECTION_LIMIT_FACTOR * c->server->options.output_bytes_max);
+    if (size <= BUDGET_SMALL_BYTES) {
+        return false;
+    }
+    size_t unsent_max = (size_t)CONNECTION_LIMIT_FACTOR * c->server->options.output_bytes_max;
+    return budget_is_exceeded(c->account) || rpc_connection_unsent(c) > unsent_max;
 }
 
 void rpc_reply(struct rpc_call *call, struct bytes result)
@@ -349,7 +358,7 @@ bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes pa
     return true;
 }
 
-/* ---- rounds ---- */
+/* ---- rounds ---------------------------------------------------------------------------------- */
 
 /* Reads from the connections of one class for at most one time slice. */
 static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
@@ -399,9 +408,8 @@ static void flush(void *ctx)
  * connection after its input was rejected. */
 static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
 {
-    enum { BYTES_PER_S = 16 << 10 };
     uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
-                          (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
+                          (uint64_t)c->in.size * 1000000 / REQUEST_BYTES_PER_S_MIN;
     bool has_begun = c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c);
     return has_begun && !c->paused && now_us - c->begun_us > allowed_us;
 }
@@ -426,6 +434,25 @@ static bool is_stale(const struct rpc_connection *c, uint64_t silent_us)
            silent_us >= (uint64_t)o->idle_timeout_ms * 1000;
 }
 
+/* Does the periodic work for an open connection, and may free it. */
+static void check_connection(struct rpc_connection *c, uint64_t now_us)
+{
+    if (c->out.size == 0) {
+        buffer_close(&c->out);
+    }
+    /* A handshake that waits for a step is delayed by the node, not by the client. */
+    if (applicant_is_waiting(&c->applicant) && rpc_connection_in_handshake(c)) {
+        c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
+    }
+    if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||
+        missed_login_deadline(c, now_us)) {
+        rpc_connection_close(c);
+    } else if (c->paused && socket_peer_closed(c->stream.fd)) {
+        /* The server does not read from a paused connection, so EOF is detected here. */
+        rpc_connection_report_eof(c);
+    }
+}
+
 static void tick(void *ctx)
 {
     struct rpc_server *s = ctx;
@@ -434,22 +461,8 @@ static void tick(void *ctx)
     struct rpc_connection *next;
     for (struct rpc_connection *c = TAILQ_FIRST(&s->connections); c != NULL; c = next) {
         next = TAILQ_NEXT(c, entry);
-        if (c->closed) {
-            continue;
-        }
-        if (c->out.size == 0) {
-            buffer_close(&c->out);
-        }
-        /* A handshake that waits for a step is delayed by the node, not by the client. */
-        if (applicant_is_waiting(&c->applicant) && rpc_connection_in_handshake(c)) {
-            c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
-        }
-        if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||
-            missed_login_deadline(c, now_us)) {
-            rpc_connection_close(c);
-        } else if (c->paused && socket_peer_closed(c->stream.fd)) {
-            /* The server does not read from a paused connection, so EOF is detected here. */
-            rpc_connection_report_eof(c);
+        if (!c->closed) {
+            check_connection(c, now_us);
         }
     }
     enforce_budget(s);
