@@ -45,10 +45,10 @@ enum state {
     STATE_HANDSHAKE,  /* Returns to STATE_OPEN on success. */
 };
 
-/* The script thread creates a connection, and gives it up by queuing it in port_close(). The socket
+/* The script thread creates a socket, and gives it up by queuing it in port_close(). The socket
  * thread frees it once it is neither in the queue nor in a lookup, in process_queue() or in the
  * lookup's callback. script_sockets_free() frees those that remain when the thread has stopped. */
-struct connection {
+struct app_socket {
     struct script_sockets *all;
     struct address address;
     bool is_datagram;
@@ -62,7 +62,7 @@ struct connection {
     uint64_t waiters[SOCKET_DIRECTIONS]; /* The pending wait(), or 0. */
     bool is_ready[SOCKET_DIRECTIONS];    /* An event has arrived that no waiter has consumed. */
     bool is_queued;
-    TAILQ_ENTRY(connection) queue_link;
+    TAILQ_ENTRY(app_socket) queue_link;
 
     /* Used only by the socket thread. */
     struct resolver *resolver;
@@ -70,7 +70,7 @@ struct connection {
     struct address_list candidates;
     struct event *event;
     struct tls *own_tls; /* NULL unless the socket has custom TLS options. */
-    LIST_ENTRY(connection) lookup_link;
+    LIST_ENTRY(app_socket) lookup_link;
 };
 
 struct script_sockets {
@@ -79,15 +79,15 @@ struct script_sockets {
     struct loop *loop;
     pthread_t thread;
 
-    pthread_mutex_t lock; /* Also protects the shared fields of all connections. */
+    pthread_mutex_t lock; /* Also protects the shared fields of all sockets. */
 
     /* Protected by the lock. */
     bool is_started, is_stopped;
     uint32_t count;                 /* Sockets that the script thread has not closed. */
-    TAILQ_HEAD(, connection) queue; /* Sockets that have work for the socket thread. */
+    TAILQ_HEAD(, app_socket) queue; /* Sockets that have work for the socket thread. */
 
     /* Used only by the socket thread. */
-    LIST_HEAD(, connection) lookups;
+    LIST_HEAD(, app_socket) lookups;
     uint32_t lookups_count;
     struct tls *system_tls; /* Kept because loading the system's authorities is slow. */
 };
@@ -95,16 +95,16 @@ struct script_sockets {
 /* ---- shared by both threads ------------------------------------------------------------------ */
 
 /* The address of a Unix socket has a path in place of the host, and no port. */
-static bool is_unix_socket(const struct connection *c)
+static bool is_unix_socket(const struct app_socket *s)
 {
-    return c->address.port == 0;
+    return s->address.port == 0;
 }
 
 /* Completes *call unless it is 0, and clears it. The caller holds the lock. */
-static void complete(struct connection *c, uint64_t *call, enum err err, const char *message)
+static void complete(struct app_socket *s, uint64_t *call, enum err err, const char *message)
 {
-    const struct script_sockets_options *o = &c->all->options;
-    if (*call != 0 && !c->all->is_stopped) {
+    const struct script_sockets_options *o = &s->all->options;
+    if (*call != 0 && !s->all->is_stopped) {
         o->reply(o->ctx, *call, err, message, (struct slice){0});
     }
     *call = 0;
@@ -112,13 +112,13 @@ static void complete(struct connection *c, uint64_t *call, enum err err, const c
 
 /* Completes the pending wait(), if there is one, which consumes the readiness. The caller holds the
  * lock. */
-static void wake_waiter(struct connection *c, enum socket_direction direction)
+static void wake_waiter(struct app_socket *s, enum socket_direction direction)
 {
-    c->is_ready[direction] = false;
-    complete(c, &c->waiters[direction], ERR_OK, NULL);
+    s->is_ready[direction] = false;
+    complete(s, &s->waiters[direction], ERR_OK, NULL);
 }
 
-static enum err describe_error(const struct connection *c, const char *operation, int errnum,
+static enum err describe_error(const struct app_socket *s, const char *operation, int errnum,
                                struct errmsg *errmsg)
 {
     char text[ADDRESS_TEXT_MAX];
@@ -128,9 +128,9 @@ static enum err describe_error(const struct connection *c, const char *operation
     } else if (errnum == EMSGSIZE) {
         e = ERR_TOO_LARGE;
     }
-    bool is_tls_error = errnum == EPROTO && c->stream.tls != NULL;
-    err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&c->address, text),
-               is_tls_error ? tls_stream_error(c->stream.tls) : strerror(errnum));
+    bool is_tls_error = errnum == EPROTO && s->stream.tls != NULL;
+    err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&s->address, text),
+               is_tls_error ? tls_stream_error(s->stream.tls) : strerror(errnum));
     if (errnum != EPERM) { /* EPERM comes from a firewall, not from the sandbox. */
         systemd_sandbox_add_hint(errmsg);
     }
@@ -139,284 +139,302 @@ static enum err describe_error(const struct connection *c, const char *operation
 
 /* ---- on the socket thread -------------------------------------------------------------------- */
 
-static void close_stream(struct connection *c)
+static void close_stream(struct app_socket *s)
 {
-    if (c->event != NULL) {
-        event_free(c->event);
-        c->event = NULL;
+    if (s->event != NULL) {
+        event_free(s->event);
+        s->event = NULL;
     }
-    stream_close(&c->stream);
+    stream_close(&s->stream);
 }
 
-static void free_socket(struct connection *c)
+static void free_socket(struct app_socket *s)
 {
-    close_stream(c);
-    tls_free(c->own_tls);
-    free((void *)(uintptr_t)c->tls_options.server_name);
-    free((void *)(uintptr_t)c->tls_options.ca_pem.data);
-    free((void *)(uintptr_t)c->tls_options.cert_pem.data);
-    free((void *)(uintptr_t)c->tls_options.key_pem.data);
-    free(c);
+    close_stream(s);
+    tls_free(s->own_tls);
+    free((void *)(uintptr_t)s->tls_options.server_name);
+    free((void *)(uintptr_t)s->tls_options.ca_pem.data);
+    free((void *)(uintptr_t)s->tls_options.cert_pem.data);
+    free((void *)(uintptr_t)s->tls_options.key_pem.data);
+    free(s);
 }
 
 /* Ends a connection attempt or a handshake. On success, the stream passes to the script thread. */
-static void finish_call(struct connection *c, enum err err, const char *message)
+static void finish_call(struct app_socket *s, enum err err, const char *message)
 {
     if (err != ERR_OK) {
-        close_stream(c);
+        close_stream(s);
     }
-    pthread_mutex_lock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
     if (err == ERR_OK) {
-        c->state = STATE_OPEN;
+        s->state = STATE_OPEN;
     }
-    complete(c, &c->call, err, message);
-    pthread_mutex_unlock(&c->all->lock);
+    complete(s, &s->call, err, message);
+    pthread_mutex_unlock(&s->all->lock);
 }
 
-static enum state get_state(struct connection *c)
+static enum state get_state(struct app_socket *s)
 {
-    pthread_mutex_lock(&c->all->lock);
-    enum state state = c->state;
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
+    enum state state = s->state;
+    pthread_mutex_unlock(&s->all->lock);
     return state;
 }
 
-static void set_state(struct connection *c, enum state state)
+static void set_state(struct app_socket *s, enum state state)
 {
-    pthread_mutex_lock(&c->all->lock);
-    c->state = state;
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
+    s->state = state;
+    pthread_mutex_unlock(&s->all->lock);
 }
 
-static void continue_handshake(struct connection *c)
+static void continue_handshake(struct app_socket *s)
 {
     char text[ADDRESS_TEXT_MAX];
     struct errmsg cause = {""}, errmsg = {""};
-    enum err e = tls_stream_handshake(c->stream.tls, &cause);
+    enum err e = tls_stream_handshake(s->stream.tls, &cause);
     if (e == ERR_BUSY) {
         return;
     }
     if (e != ERR_OK) {
-        const char *rejection = tls_stream_verification_error(c->stream.tls);
-        err_format(&errmsg, e, "cannot %s %s: %s",
-                   rejection != NULL ? "verify the certificate of" : "start TLS with",
-                   address_text(&c->address, text), rejection != NULL ? rejection : cause.text);
+        const char *address = address_text(&s->address, text);
+        const char *rejection = tls_stream_verification_error(s->stream.tls);
+        if (rejection != NULL) {
+            err_format(&errmsg, e, "cannot verify the certificate of %s: %s", address, rejection);
+        } else {
+            err_format(&errmsg, e, "cannot start TLS with %s: %s", address, cause.text);
+        }
     }
-    finish_call(c, e, errmsg.text);
+    finish_call(s, e, errmsg.text);
 }
 
 /* Selects the TLS context of a socket. Sockets with default options share system_tls. Any other
  * socket gets its own context, which takes the authorities of system_tls if it needs them. */
-static enum err prepare_tls(struct connection *c, struct tls **out, struct errmsg *errmsg)
+static enum err prepare_tls(struct app_socket *s, struct tls **out, struct errmsg *errmsg)
 {
-    const struct socket_tls *o = &c->tls_options;
-    struct tls **system = &c->all->system_tls;
+    const struct socket_tls *o = &s->tls_options;
+    struct script_sockets *all = s->all;
     bool trusts_system = o->ca_pem.size == 0 && !o->skips_verification;
+    if (trusts_system && all->system_tls == NULL) {
+        enum err e = tls_new_web_client(&(struct socket_tls){0}, NULL, &all->system_tls, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
     bool has_default_options = trusts_system && o->cert_pem.size == 0;
-    enum err e = ERR_OK;
-    if (trusts_system && *system == NULL) {
-        e = tls_new_web_client(&(struct socket_tls){0}, NULL, system, errmsg);
+    if (has_default_options) {
+        *out = all->system_tls;
+        return ERR_OK;
     }
-    if (e == ERR_OK && !has_default_options) {
-        e = tls_new_web_client(o, trusts_system ? *system : NULL, &c->own_tls, errmsg);
-    }
-    *out = c->own_tls != NULL ? c->own_tls : *system;
+    enum err e = tls_new_web_client(o, trusts_system ? all->system_tls : NULL, &s->own_tls, errmsg);
+    *out = s->own_tls;
     return e;
 }
 
-static void begin_handshake(struct connection *c)
+static void begin_handshake(struct app_socket *s)
 {
     struct tls *context;
     struct errmsg errmsg = {""};
-    set_state(c, STATE_HANDSHAKE);
-    enum err e = prepare_tls(c, &context, &errmsg);
+    set_state(s, STATE_HANDSHAKE);
+    enum err e = prepare_tls(s, &context, &errmsg);
     if (e == ERR_OK) {
-        c->stream.tls = tls_stream_new(context, c->stream.fd, TLS_ROLE_CLIENT);
-        tls_stream_limit_input(c->stream.tls, READ_BYTES_MAX);
-        e = tls_stream_expect_name(c->stream.tls, c->tls_options.server_name, &errmsg);
+        s->stream.tls = tls_stream_new(context, s->stream.fd, TLS_ROLE_CLIENT);
+        tls_stream_limit_input(s->stream.tls, READ_BYTES_MAX);
+        e = tls_stream_expect_name(s->stream.tls, s->tls_options.server_name, &errmsg);
     }
     if (e == ERR_OK) {
-        continue_handshake(c);
+        continue_handshake(s);
     } else {
-        finish_call(c, e, errmsg.text);
+        finish_call(s, e, errmsg.text);
     }
 }
 
 static void on_event(evutil_socket_t fd, short what, void *ctx);
 
 /* Waits until the stream has connected. If it has no descriptor, fails the call with errnum. */
-static void await_connection(struct connection *c, int errnum)
+static void await_connection(struct app_socket *s, int errnum)
 {
-    if (c->stream.fd < 0) {
+    if (s->stream.fd < 0) {
         struct errmsg errmsg;
-        finish_call(c, describe_error(c, "connect to", errnum, &errmsg), errmsg.text);
+        finish_call(s, describe_error(s, "connect to", errnum, &errmsg), errmsg.text);
         return;
     }
     /* The event is edge-triggered and permanent, so that the script thread can wait for a socket
      * without first waking this thread to register it. */
-    c->event = event_new(loop_base(c->all->loop), c->stream.fd,
-                         EV_READ | EV_WRITE | EV_ET | EV_PERSIST, on_event, c);
-    ASSERT(c->event != NULL);
-    if (event_add(c->event, NULL) != 0) {
-        finish_call(c, ERR_BUSY, "cannot monitor another socket");
+    s->event = event_new(loop_base(s->all->loop), s->stream.fd,
+                         EV_READ | EV_WRITE | EV_ET | EV_PERSIST, on_event, s);
+    ASSERT(s->event != NULL);
+    if (event_add(s->event, NULL) != 0) {
+        finish_call(s, ERR_BUSY, "cannot monitor another socket");
     }
 }
 
 /* Tries the remaining addresses. errnum is the error of the previous attempt, if there was one. */
-static void connect_next(struct connection *c, int errnum)
+static void connect_next(struct app_socket *s, int errnum)
 {
-    close_stream(c);
-    while (c->stream.fd < 0 && address_list_remaining(&c->candidates) > 0) {
-        const struct socket_address *to = &c->candidates.at[c->candidates.tried++];
-        c->stream.fd = c->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
+    close_stream(s);
+    while (s->stream.fd < 0 && address_list_remaining(&s->candidates) > 0) {
+        const struct socket_address *to = &s->candidates.at[s->candidates.tried++];
+        s->stream.fd = s->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
         errnum = errno;
     }
-    await_connection(c, errnum);
+    await_connection(s, errnum);
 }
 
-static void on_connect_result(struct connection *c)
+static void on_connect_result(struct app_socket *s)
 {
-    int errnum = socket_connect_result(c->stream.fd);
+    int errnum = socket_connect_result(s->stream.fd);
     if (errnum != 0) {
-        connect_next(c, errnum);
+        connect_next(s, errnum);
         return;
     }
-    if (!c->is_datagram) {
-        socket_set_keepalive(c->stream.fd, KEEPALIVE_S);
-        socket_set_notsent_lowat(c->stream.fd, SOCKET_CLIENT_UNSENT_BYTES);
+    if (!s->is_datagram) {
+        socket_set_keepalive(s->stream.fd, KEEPALIVE_S);
+        socket_set_notsent_lowat(s->stream.fd, SOCKET_CLIENT_UNSENT_BYTES);
         /* If the node is killed, its leases are released at once. The kernel must not keep
          * retransmitting its data after that. */
-        socket_set_reset_on_close(c->stream.fd, true);
+        socket_set_reset_on_close(s->stream.fd, true);
     }
-    finish_call(c, ERR_OK, NULL);
+    finish_call(s, ERR_OK, NULL);
 }
 
 /* Wakes the waiter, or else keeps the event for the next one. The caller holds the lock. */
-static void mark_ready(struct connection *c, enum socket_direction direction)
+static void mark_ready(struct app_socket *s, enum socket_direction direction)
 {
-    if (c->waiters[direction] != 0) {
-        wake_waiter(c, direction);
+    if (s->waiters[direction] != 0) {
+        wake_waiter(s, direction);
     } else {
-        c->is_ready[direction] = true;
+        s->is_ready[direction] = true;
     }
 }
 
 static void on_event(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd;
-    struct connection *c = ctx;
-    pthread_mutex_lock(&c->all->lock);
-    enum state state = c->state;
+    struct app_socket *s = ctx;
+    pthread_mutex_lock(&s->all->lock);
+    enum state state = s->state;
     if ((what & EV_READ) != 0) {
-        mark_ready(c, SOCKET_RECEIVE);
+        mark_ready(s, SOCKET_RECEIVE);
     }
     if ((what & EV_WRITE) != 0) {
-        mark_ready(c, SOCKET_SEND);
+        mark_ready(s, SOCKET_SEND);
     }
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_unlock(&s->all->lock);
     if (state == STATE_CONNECTING) {
-        on_connect_result(c);
+        on_connect_result(s);
     } else if (state == STATE_HANDSHAKE) {
-        continue_handshake(c);
+        continue_handshake(s);
     }
 }
 
 /* Returns true if the socket is closed and will not be taken from the queue again. */
-static bool is_abandoned(struct connection *c)
+static bool is_abandoned(struct app_socket *s)
 {
-    pthread_mutex_lock(&c->all->lock);
-    bool result = c->is_closed && !c->is_queued;
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
+    bool result = s->is_closed && !s->is_queued;
+    pthread_mutex_unlock(&s->all->lock);
     return result;
 }
 
-static void end_lookup(struct connection *c, bool is_answered)
+static void end_lookup(struct app_socket *s, bool is_answered)
 {
-    blocked_calls_end(c->all->options.blocked_calls, &c->lookup, is_answered);
-    c->resolver = NULL;
-    LIST_REMOVE(c, lookup_link);
-    c->all->lookups_count--;
+    blocked_calls_end(s->all->options.blocked_calls, &s->lookup, is_answered);
+    s->resolver = NULL;
+    LIST_REMOVE(s, lookup_link);
+    s->all->lookups_count--;
 }
 
 static void on_resolved(void *ctx, const struct address_list *found, const struct errmsg *errmsg)
 {
-    struct connection *c = ctx;
-    end_lookup(c, found != NULL);
-    if (is_abandoned(c)) {
-        free_socket(c);
+    struct app_socket *s = ctx;
+    end_lookup(s, found != NULL);
+    if (is_abandoned(s)) {
+        free_socket(s);
     } else if (found == NULL) {
-        finish_call(c, ERR_UNREACHABLE, errmsg->text);
+        finish_call(s, ERR_UNREACHABLE, errmsg->text);
     } else {
-        c->candidates = *found;
-        connect_next(c, 0);
+        s->candidates = *found;
+        connect_next(s, 0);
     }
 }
 
 static void on_path_connected(void *ctx, int fd_take, int errnum)
 {
-    struct connection *c = ctx;
-    end_lookup(c, true);
-    c->stream.fd = fd_take;
-    if (is_abandoned(c)) {
-        free_socket(c);
+    struct app_socket *s = ctx;
+    end_lookup(s, true);
+    s->stream.fd = fd_take;
+    if (is_abandoned(s)) {
+        free_socket(s);
     } else {
-        await_connection(c, errnum);
+        await_connection(s, errnum);
     }
 }
 
-static bool may_look_up(const struct connection *c)
+static bool may_look_up(const struct app_socket *s)
 {
     uint32_t name_count = 0, app_count = 0;
-    struct connection *other;
-    LIST_FOREACH (other, &c->all->lookups, lookup_link) {
+    struct app_socket *other;
+    LIST_FOREACH (other, &s->all->lookups, lookup_link) {
         if (is_abandoned(other)) {
-            if (strcmp(other->address.host, c->address.host) == 0) {
+            if (strcmp(other->address.host, s->address.host) == 0) {
                 name_count++;
             }
-            if (strcmp(other->lookup.label.app, c->lookup.label.app) == 0) {
+            if (strcmp(other->lookup.label.app, s->lookup.label.app) == 0) {
                 app_count++;
             }
         }
     }
-    return c->all->lookups_count < LOOKUPS_MAX && name_count < ABANDONED_PER_NAME_MAX &&
+    return s->all->lookups_count < LOOKUPS_MAX && name_count < ABANDONED_PER_NAME_MAX &&
            app_count < ABANDONED_PER_APP_MAX;
 }
 
-static void begin_connect(struct connection *c)
+/* Resolves the host name on another thread. Connecting to a Unix socket also counts as a lookup,
+ * because a hung mount can block it. */
+static void begin_lookup(struct app_socket *s)
 {
-    struct script_sockets *all = c->all;
-    set_state(c, STATE_CONNECTING);
-    const bool is_path = is_unix_socket(c);
-    if (!is_path && address_resolve_numeric(&c->address, &c->candidates.at[0]) == ERR_OK) {
-        c->candidates.count = 1;
-        connect_next(c, 0);
-    } else if (!may_look_up(c)) {
-        finish_call(c, ERR_BUSY,
-                    is_path
-                        ? "earlier attempts to connect have not finished; check the socket's mount"
-                        : "earlier host name lookups have not finished; check the DNS server");
+    struct script_sockets *all = s->all;
+    blocked_calls_begin(all->options.blocked_calls, &s->lookup);
+    if (is_unix_socket(s)) {
+        s->resolver =
+            resolver_connect(all->loop, &s->address, s->is_datagram, on_path_connected, s);
     } else {
-        blocked_calls_begin(all->options.blocked_calls, &c->lookup);
-        c->resolver =
-            is_path ? resolver_connect(all->loop, &c->address, c->is_datagram, on_path_connected, c)
-                    : resolver_start(all->loop, &c->address, on_resolved, c);
-        LIST_INSERT_HEAD(&all->lookups, c, lookup_link);
-        all->lookups_count++;
+        s->resolver = resolver_start(all->loop, &s->address, on_resolved, s);
+    }
+    LIST_INSERT_HEAD(&all->lookups, s, lookup_link);
+    all->lookups_count++;
+}
+
+static void begin_connect(struct app_socket *s)
+{
+    set_state(s, STATE_CONNECTING);
+    const bool is_path = is_unix_socket(s);
+    if (!is_path && address_resolve_numeric(&s->address, &s->candidates.at[0]) == ERR_OK) {
+        s->candidates.count = 1;
+        connect_next(s, 0);
+    } else if (may_look_up(s)) {
+        begin_lookup(s);
+    } else if (is_path) {
+        finish_call(s, ERR_BUSY,
+                    "earlier attempts to connect have not finished; check the socket's mount");
+    } else {
+        finish_call(s, ERR_BUSY,
+                    "earlier host name lookups have not finished; check the DNS server");
     }
 }
 
 /* Returns NULL if the queue is empty. */
-static struct connection *dequeue(struct script_sockets *all, bool *is_closed)
+static struct app_socket *dequeue(struct script_sockets *all, bool *is_closed)
 {
     pthread_mutex_lock(&all->lock);
-    struct connection *c = TAILQ_FIRST(&all->queue);
-    if (c != NULL) {
-        TAILQ_REMOVE(&all->queue, c, queue_link);
-        c->is_queued = false;
-        *is_closed = c->is_closed;
+    struct app_socket *s = TAILQ_FIRST(&all->queue);
+    if (s != NULL) {
+        TAILQ_REMOVE(&all->queue, s, queue_link);
+        s->is_queued = false;
+        *is_closed = s->is_closed;
     }
     pthread_mutex_unlock(&all->lock);
-    return c;
+    return s;
 }
 
 static void process_queue(void *ctx)
@@ -425,21 +443,21 @@ static void process_queue(void *ctx)
      * the events of the others. */
     struct script_sockets *all = ctx;
     bool is_closed = false;
-    struct connection *c = dequeue(all, &is_closed);
-    if (c == NULL) {
+    struct app_socket *s = dequeue(all, &is_closed);
+    if (s == NULL) {
         return;
     }
     loop_wake(all->loop); /* The next round continues with the rest of the queue. */
     if (is_closed) {
         /* A lookup keeps its socket until it ends, so that LOOKUPS_MAX counts its thread. */
-        if (c->resolver == NULL) {
-            free_socket(c);
+        if (s->resolver == NULL) {
+            free_socket(s);
         }
-    } else if (get_state(c) == STATE_NEW) {
-        begin_connect(c);
+    } else if (get_state(s) == STATE_NEW) {
+        begin_connect(s);
     } else {
         /* Only port_start_tls() queues a socket that is neither new nor closed. */
-        begin_handshake(c);
+        begin_handshake(s);
     }
 }
 
@@ -466,28 +484,28 @@ static bool start_thread(struct script_sockets *all)
 }
 
 /* The caller holds the lock. */
-static void enqueue(struct connection *c)
+static void enqueue(struct app_socket *s)
 {
-    if (!c->is_queued) {
-        c->is_queued = true;
-        TAILQ_INSERT_TAIL(&c->all->queue, c, queue_link);
-        loop_wake(c->all->loop);
+    if (!s->is_queued) {
+        s->is_queued = true;
+        TAILQ_INSERT_TAIL(&s->all->queue, s, queue_link);
+        loop_wake(s->all->loop);
     }
 }
 
 static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *spec)
 {
     struct script_sockets *all = ctx;
-    struct connection *c = NEW(struct connection);
-    *c = (struct connection){.all = all,
+    struct app_socket *s = NEW(struct app_socket);
+    *s = (struct app_socket){.all = all,
                              .address.port = spec->port,
                              .is_datagram = spec->is_datagram,
                              .stream.fd = -1,
                              .lookup.label = spec->lookup_label,
                              .call = call};
-    text_copy(c->address.host, sizeof c->address.host, spec->host);
+    text_copy(s->address.host, sizeof s->address.host, spec->host);
     struct errmsg errmsg = {""};
-    enum err e = is_unix_socket(c) ? address_from_path(spec->host, &c->address, &errmsg) : ERR_OK;
+    enum err e = is_unix_socket(s) ? address_from_path(spec->host, &s->address, &errmsg) : ERR_OK;
 
     pthread_mutex_lock(&all->lock);
     all->count++; /* A socket that fails to connect also counts until it is closed. */
@@ -498,12 +516,12 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
         e = err_format(&errmsg, ERR_BUSY, "cannot start the thread for sockets");
     }
     if (e == ERR_OK) {
-        enqueue(c);
+        enqueue(s);
     } else {
-        complete(c, &c->call, e, errmsg.text);
+        complete(s, &s->call, e, errmsg.text);
     }
     pthread_mutex_unlock(&all->lock);
-    return c;
+    return s;
 }
 
 static struct bytes copy_pem(struct bytes pem)
@@ -516,44 +534,44 @@ static struct bytes copy_pem(struct bytes pem)
 
 static void port_start_tls(void *socket, uint64_t call, const struct socket_tls *tls)
 {
-    struct connection *c = socket;
-    ASSERT(c->stream.tls == NULL);
-    c->tls_options = (struct socket_tls){.server_name = alloc_string(tls->server_name),
+    struct app_socket *s = socket;
+    ASSERT(s->stream.tls == NULL);
+    s->tls_options = (struct socket_tls){.server_name = alloc_string(tls->server_name),
                                          .ca_pem = copy_pem(tls->ca_pem),
                                          .cert_pem = copy_pem(tls->cert_pem),
                                          .key_pem = copy_pem(tls->key_pem),
                                          .skips_verification = tls->skips_verification};
-    pthread_mutex_lock(&c->all->lock);
-    ASSERT(c->state == STATE_OPEN);
-    c->state = STATE_TLS_WANTED;
-    c->call = call;
-    enqueue(c);
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
+    ASSERT(s->state == STATE_OPEN);
+    s->state = STATE_TLS_WANTED;
+    s->call = call;
+    enqueue(s);
+    pthread_mutex_unlock(&s->all->lock);
 }
 
 static const char *port_peer_certificate(void *socket, struct buffer *der)
 {
-    struct connection *c = socket;
-    bool is_secure = get_state(c) == STATE_OPEN && c->stream.tls != NULL;
-    return is_secure ? tls_stream_peer_certificate(c->stream.tls, der) : NULL;
+    struct app_socket *s = socket;
+    bool is_secure = get_state(s) == STATE_OPEN && s->stream.tls != NULL;
+    return is_secure ? tls_stream_peer_certificate(s->stream.tls, der) : NULL;
 }
 
 /* Forgets earlier events. This must precede the system call: an event that arrives after the call
  * has failed with EAGAIN is the only notice that the socket has become ready. */
-static void begin_transfer(struct connection *c, enum socket_direction direction)
+static void begin_transfer(struct app_socket *s, enum socket_direction direction)
 {
-    pthread_mutex_lock(&c->all->lock);
-    ASSERT(c->state == STATE_OPEN);
-    c->is_ready[direction] = false;
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_lock(&s->all->lock);
+    ASSERT(s->state == STATE_OPEN);
+    s->is_ready[direction] = false;
+    pthread_mutex_unlock(&s->all->lock);
 }
 
 /* Converts the result of a read or write, and its errno, to the result of the port function. */
-static enum err end_transfer(const struct connection *c, const char *operation, ssize_t result,
+static enum err end_transfer(const struct app_socket *s, const char *operation, ssize_t result,
                              size_t *size, struct errmsg *errmsg)
 {
     if (result < 0) {
-        return errno == EAGAIN ? ERR_BUSY : describe_error(c, operation, errno, errmsg);
+        return errno == EAGAIN ? ERR_BUSY : describe_error(s, operation, errno, errmsg);
     }
     *size = (size_t)result;
     return ERR_OK;
@@ -561,15 +579,15 @@ static enum err end_transfer(const struct connection *c, const char *operation, 
 
 static enum err port_send(void *socket, struct bytes data, size_t *sent, struct errmsg *errmsg)
 {
-    struct connection *c = socket;
-    begin_transfer(c, SOCKET_SEND);
-    return end_transfer(c, "send to", stream_write_some(&c->stream, data.data, data.size), sent,
+    struct app_socket *s = socket;
+    begin_transfer(s, SOCKET_SEND);
+    return end_transfer(s, "send to", stream_write_some(&s->stream, data.data, data.size), sent,
                         errmsg);
 }
 
-static ssize_t read_datagram(const struct connection *c, uint8_t out[SOCKET_CHUNK_BYTES])
+static ssize_t read_datagram(const struct app_socket *s, uint8_t out[SOCKET_CHUNK_BYTES])
 {
-    ssize_t size = recv(c->stream.fd, out, SOCKET_CHUNK_BYTES, MSG_TRUNC);
+    ssize_t size = recv(s->stream.fd, out, SOCKET_CHUNK_BYTES, MSG_TRUNC);
     if (size > SOCKET_CHUNK_BYTES) { /* Only a Unix socket carries such a datagram. */
         errno = EMSGSIZE;
         return -1;
@@ -577,13 +595,13 @@ static ssize_t read_datagram(const struct connection *c, uint8_t out[SOCKET_CHUN
     return size;
 }
 
-static ssize_t read_stream(struct connection *c, uint8_t out[SOCKET_CHUNK_BYTES])
+static ssize_t read_stream(struct app_socket *s, uint8_t out[SOCKET_CHUNK_BYTES])
 {
-    struct tls_stream *tls = c->stream.tls;
+    struct tls_stream *tls = s->stream.tls;
     if (tls != NULL) {
         tls_stream_limit_input(tls, READ_BYTES_MAX);
     }
-    ssize_t size = stream_read_some(&c->stream, out, SOCKET_CHUNK_BYTES);
+    ssize_t size = stream_read_some(&s->stream, out, SOCKET_CHUNK_BYTES);
     /* Anyone on the path can end the TCP stream, so only close_notify proves that it is
      * complete. */
     if (size == 0 && tls != NULL && tls_stream_has_failed(tls)) {
@@ -596,76 +614,76 @@ static ssize_t read_stream(struct connection *c, uint8_t out[SOCKET_CHUNK_BYTES]
 static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size_t *size,
                              struct errmsg *errmsg)
 {
-    struct connection *c = socket;
-    begin_transfer(c, SOCKET_RECEIVE);
-    ssize_t result = c->is_datagram ? read_datagram(c, out) : read_stream(c, out);
-    return end_transfer(c, "receive from", result, size, errmsg);
+    struct app_socket *s = socket;
+    begin_transfer(s, SOCKET_RECEIVE);
+    ssize_t result = s->is_datagram ? read_datagram(s, out) : read_stream(s, out);
+    return end_transfer(s, "receive from", result, size, errmsg);
 }
 
 static void port_wait(void *socket, uint64_t call, enum socket_direction direction)
 {
-    struct connection *c = socket;
-    pthread_mutex_lock(&c->all->lock);
-    c->waiters[direction] = call;
-    if (c->is_ready[direction]) {
-        wake_waiter(c, direction);
+    struct app_socket *s = socket;
+    pthread_mutex_lock(&s->all->lock);
+    s->waiters[direction] = call;
+    if (s->is_ready[direction]) {
+        wake_waiter(s, direction);
     }
-    pthread_mutex_unlock(&c->all->lock);
+    pthread_mutex_unlock(&s->all->lock);
 }
 
 static void port_shutdown(void *socket)
 {
-    struct connection *c = socket;
-    stream_shutdown(&c->stream);
+    struct app_socket *s = socket;
+    stream_shutdown(&s->stream);
 }
 
-static bool is_open_tcp(struct connection *c)
+static bool is_open_tcp(struct app_socket *s)
 {
-    return get_state(c) == STATE_OPEN && !c->is_datagram && !is_unix_socket(c);
+    return get_state(s) == STATE_OPEN && !s->is_datagram && !is_unix_socket(s);
 }
 
 static bool port_is_drained(void *socket)
 {
-    struct connection *c = socket;
-    if (!is_open_tcp(c)) {
+    struct app_socket *s = socket;
+    if (!is_open_tcp(s)) {
         return true;
     }
     /* Closing a socket that has unread input, such as a TLS session ticket, resets the connection.
      * With MSG_TRUNC, the kernel discards the data instead of copying it. */
-    (void)recv(c->stream.fd, NULL, READ_BYTES_MAX, MSG_TRUNC);
+    (void)recv(s->stream.fd, NULL, READ_BYTES_MAX, MSG_TRUNC);
     /* After a reset, the count of unacknowledged bytes never falls. */
     struct tcp_info info;
     socklen_t size = sizeof info;
-    if (getsockopt(c->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
+    if (getsockopt(s->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
         info.tcpi_state == TCP_CLOSE) {
         return true;
     }
     int unacknowledged = 0;
-    ioctl(c->stream.fd, SIOCOUTQ, &unacknowledged);
+    ioctl(s->stream.fd, SIOCOUTQ, &unacknowledged);
     return unacknowledged == 0;
 }
 
 static void port_close(void *socket, bool resets)
 {
-    struct connection *c = socket;
-    struct script_sockets *all = c->all;
+    struct app_socket *s = socket;
+    struct script_sockets *all = s->all;
     pthread_mutex_lock(&all->lock);
-    if (c->state == STATE_OPEN && !c->is_datagram) {
+    if (s->state == STATE_OPEN && !s->is_datagram) {
         /* The socket thread closes the descriptor later, when a lease may already have been
          * released, so a reset must happen here. Buffered ciphertext also requires one, because it
          * is the remainder of a send that the caller has given up. */
-        if (resets || stream_wants_write(&c->stream)) {
-            socket_reset(c->stream.fd);
+        if (resets || stream_wants_write(&s->stream)) {
+            socket_reset(s->stream.fd);
         } else {
-            socket_set_reset_on_close(c->stream.fd, false);
+            socket_set_reset_on_close(s->stream.fd, false);
         }
     }
-    complete(c, &c->call, ERR_UNREACHABLE, "the socket was closed");
-    wake_waiter(c, SOCKET_RECEIVE);
-    wake_waiter(c, SOCKET_SEND);
-    c->is_closed = true;
+    complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
+    wake_waiter(s, SOCKET_RECEIVE);
+    wake_waiter(s, SOCKET_SEND);
+    s->is_closed = true;
     all->count--;
-    enqueue(c);
+    enqueue(s);
     pthread_mutex_unlock(&all->lock);
 }
 
@@ -719,16 +737,16 @@ void script_sockets_free(struct script_sockets *all)
     }
     script_sockets_stop(all);
     ASSERT(all->count == 0);
-    struct connection *c;
+    struct app_socket *s;
     /* A socket in a lookup may be in the queue as well, so all are freed by way of the queue. */
-    while ((c = LIST_FIRST(&all->lookups)) != NULL) {
-        resolver_cancel(c->resolver);
-        end_lookup(c, false);
-        enqueue(c);
+    while ((s = LIST_FIRST(&all->lookups)) != NULL) {
+        resolver_cancel(s->resolver);
+        end_lookup(s, false);
+        enqueue(s);
     }
     bool is_closed;
-    while ((c = dequeue(all, &is_closed)) != NULL) {
-        free_socket(c);
+    while ((s = dequeue(all, &is_closed)) != NULL) {
+        free_socket(s);
     }
     tls_free(all->system_tls);
     loop_free(all->loop);

@@ -45,9 +45,18 @@ struct tls_stream {
     size_t unreported_bytes; /* plaintext bytes encrypted but not yet reported as written */
 };
 
-static int key_updates_index; /* Index of the count of key updates in each connection's ex_data. */
-
 /* ---- socket BIO ------------------------------------------------------------------------------ */
+
+static void record_input(struct tls_stream *s, struct bytes input)
+{
+    if (s->input_left_bytes != SIZE_MAX) {
+        s->input_left_bytes -= input.size;
+    }
+    if (!s->has_received) {
+        s->has_received = true;
+        s->first_byte = input.data[0];
+    }
+}
 
 static int socket_bio_read(BIO *b, char *out, int size)
 {
@@ -61,21 +70,15 @@ static int socket_bio_read(BIO *b, char *out, int size)
         size = (int)s->input_left_bytes;
     }
     ssize_t got = recv(s->fd, out, (size_t)size, 0);
-    if (got > 0 && s->input_left_bytes != SIZE_MAX) {
-        s->input_left_bytes -= (size_t)got;
-    }
-    if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
+    if (got > 0) {
+        record_input(s, bytes_of(out, (size_t)got));
+    } else if (got == 0) {
+        s->eof = true;
+    } else if (errno == EAGAIN || errno == EINTR) {
         BIO_set_retry_read(b);
         s->would_block = true;
-    } else if (got < 0) {
+    } else {
         s->errnum = errno;
-    }
-    if (got > 0 && !s->has_received) {
-        s->has_received = true;
-        s->first_byte = (uint8_t)out[0];
-    }
-    if (got == 0) {
-        s->eof = true;
     }
     s->recv_was_full = got == size;
     return (int)got;
@@ -119,6 +122,46 @@ static bool flush_output(struct tls_stream *s)
     return true;
 }
 
+/* ---- key updates ---------------------------------------------------------------------------- */
+
+static int key_updates_index; /* Index of the count of key updates in each connection's ex_data. */
+
+static uintptr_t get_key_updates(const SSL *ssl)
+{
+    return (uintptr_t)SSL_get_ex_data(ssl, key_updates_index);
+}
+
+static void allocate_key_updates_index(void)
+{
+    key_updates_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    ASSERT(key_updates_index > 0);
+}
+
+/* Counts the key updates and session tickets that the peer sends. An info callback cannot return an
+ * error, so at the limit it makes OpenSSL believe that the peer has sent close_notify. */
+static void count_key_update(const SSL *connection, int where, int value)
+{
+    (void)value;
+    OSSL_HANDSHAKE_STATE state = SSL_get_state(connection);
+    bool is_counted = state == TLS_ST_SR_KEY_UPDATE || state == TLS_ST_CR_KEY_UPDATE ||
+                      state == TLS_ST_CR_SESSION_TICKET;
+    if ((where & SSL_CB_LOOP) == 0 || !is_counted) {
+        return;
+    }
+    SSL *ssl = (SSL *)(uintptr_t)connection;
+    uintptr_t count = get_key_updates(ssl) + 1;
+    if (SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1 || count > KEY_UPDATES_MAX) {
+        SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
+    }
+}
+
+void tls_limit_key_updates(SSL_CTX *context)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, allocate_key_updates_index);
+    SSL_CTX_set_info_callback(context, count_key_update);
+}
+
 /* ---- error handling -------------------------------------------------------------------------- */
 
 /* Records a failure and clears OpenSSL's error queue. SSL_get_error() requires the queue to be
@@ -132,11 +175,11 @@ static void fail(struct tls_stream *s)
     }
 }
 
-/* The outcome of an SSL call. The first two are also what read(2) would return. */
+/* The outcome of an SSL call. */
 enum outcome {
-    OUTCOME_ERRNO = -1, /* errno is set, possibly to EAGAIN */
-    OUTCOME_EOF = 0,
-    OUTCOME_OK = 1,
+    OUTCOME_OK,
+    OUTCOME_EOF,
+    OUTCOME_ERRNO, /* errno is set, possibly to EAGAIN */
 };
 
 /* Classifies an unsuccessful SSL call, and marks the stream as failed unless the call would have
@@ -148,7 +191,7 @@ static enum outcome handle_unsuccessful_call(struct tls_stream *s, int returned)
         return OUTCOME_ERRNO;
     }
     /* This comes first, because count_key_update() stops OpenSSL by simulating a close_notify. */
-    if ((uintptr_t)SSL_get_ex_data(s->ssl, key_updates_index) > KEY_UPDATES_MAX) {
+    if (get_key_updates(s->ssl) > KEY_UPDATES_MAX) {
         s->error = "too many key updates or session tickets";
     } else if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
         return OUTCOME_EOF;
@@ -170,6 +213,14 @@ const char *tls_stream_error(const struct tls_stream *s)
 
 /* ---- the handshake -------------------------------------------------------------------------- */
 
+/* A peer that uses TLS begins with a handshake record or an alert. */
+static bool has_received_plaintext(const struct tls_stream *s)
+{
+    enum { ALERT_RECORD = 0x15 };
+    return s->has_received && !tls_is_handshake_byte(s->first_byte) &&
+           s->first_byte != ALERT_RECORD;
+}
+
 enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
 {
     s->would_block = false;
@@ -186,8 +237,7 @@ enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
     if (outcome == OUTCOME_ERRNO && errnum == EAGAIN) {
         return ERR_BUSY;
     }
-    enum { ALERT_RECORD = 0x15 };
-    if (s->has_received && !tls_is_handshake_byte(s->first_byte) && s->first_byte != ALERT_RECORD) {
+    if (has_received_plaintext(s)) {
         return err_format(errmsg, ERR_UNREACHABLE, "peer does not use TLS");
     }
     return err_format(errmsg, ERR_UNREACHABLE, "TLS: %s", tls_stream_error(s));
@@ -321,7 +371,10 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
         return -1;
     }
     errno = errnum;
-    return total > 0 || outcome == OUTCOME_OK ? total : (ssize_t)outcome;
+    if (total == 0 && outcome == OUTCOME_ERRNO) {
+        return -1;
+    }
+    return total;
 }
 
 void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes)
@@ -435,39 +488,6 @@ void tls_stream_shutdown(struct tls_stream *s)
     }
 }
 
-/* ---- key updates ---------------------------------------------------------------------------- */
-
-static void allocate_key_updates_index(void)
-{
-    key_updates_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
-    ASSERT(key_updates_index > 0);
-}
-
-/* Counts the key updates and session tickets that the peer sends. An info callback cannot return an
- * error, so at the limit it makes OpenSSL believe that the peer has sent close_notify. */
-static void count_key_update(const SSL *connection, int where, int value)
-{
-    (void)value;
-    OSSL_HANDSHAKE_STATE state = SSL_get_state(connection);
-    bool is_counted = state == TLS_ST_SR_KEY_UPDATE || state == TLS_ST_CR_KEY_UPDATE ||
-                      state == TLS_ST_CR_SESSION_TICKET;
-    if ((where & SSL_CB_LOOP) == 0 || !is_counted) {
-        return;
-    }
-    SSL *ssl = (SSL *)(uintptr_t)connection;
-    uintptr_t count = (uintptr_t)SSL_get_ex_data(ssl, key_updates_index) + 1;
-    if (SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1 || count > KEY_UPDATES_MAX) {
-        SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
-    }
-}
-
-void tls_limit_key_updates(SSL_CTX *context)
-{
-    static pthread_once_t once = PTHREAD_ONCE_INIT;
-    pthread_once(&once, allocate_key_updates_index);
-    SSL_CTX_set_info_callback(context, count_key_update);
-}
-
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static bool configure_context(struct tls *t, const struct tls_key *key)
@@ -559,14 +579,15 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     SSL_set_default_read_buffer_len(s->ssl, READ_BYTES);
     if (role == TLS_ROLE_CLIENT) {
         SSL_set_connect_state(s->ssl);
-    } else {
-        int requirement = role == TLS_ROLE_SERVER_MUTUAL ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+    } else if (role == TLS_ROLE_SERVER_MUTUAL) {
         /* The few peer connections keep their 80 KB buffers; reallocating them costs 10% on small
          * records. */
-        long mode = role == TLS_ROLE_SERVER_MUTUAL ? 0 : SSL_MODE_RELEASE_BUFFERS;
-        SSL_set_mode(s->ssl, mode);
         SSL_set_accept_state(s->ssl);
-        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | requirement, NULL);
+        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, NULL);
+    } else {
+        SSL_set_mode(s->ssl, SSL_MODE_RELEASE_BUFFERS);
+        SSL_set_accept_state(s->ssl);
+        SSL_set_verify(s->ssl, SSL_VERIFY_PEER, NULL);
     }
     return s;
 }
