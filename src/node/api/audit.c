@@ -17,6 +17,14 @@
 enum { TEXT_BYTES = ADMIN_ACTION_SUBJECT_BYTES_MAX + 1 };
 enum { DENIALS_MAX = 20 }; /* lines per user in LOG_LIMIT_US */
 
+/* Positions of parameters, as declared in methods.c. */
+enum {
+    APP_PARAM_MEMBER,
+    APP_PARAM_APP,
+    APP_PARAM_OPERAND /* a command, source code or an index */
+};
+enum { DOWNLOAD_PARAM_OFFSET = 3 };
+
 enum record_kind {
     RECORD_ACTION,   /* may have an effect; recorded unless it is known to have failed */
     RECORD_APP_READ, /* METHOD_READS_APP; recorded only if it is denied */
@@ -157,6 +165,23 @@ static bool needs_record(const struct record *r, const struct node_reply *reply)
     return reply->err == ERR_OK || reply->err == ERR_OUTCOME_UNKNOWN || reply->err == ERR_TIMEOUT;
 }
 
+/* Adds the details from the reply, and writes the log line and the event if they are needed. */
+static void complete_record(struct record *r, const struct node_reply *reply)
+{
+    if (r->kind == RECORD_DOWNLOAD) {
+        find_user_audit(r)->backup_index = get_backup_index(reply);
+    }
+    if (r->subject[0] == 0) { /* The name of a state machine is known only after `load`. */
+        view_text(reply->result, "name", r->subject, sizeof r->subject);
+    }
+    if (!r->is_logged) {
+        write_log_line(r);
+    }
+    if (!r->is_control_record) {
+        emit_event(r, reply->err == ERR_OK);
+    }
+}
+
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct record *r = ctx;
@@ -165,18 +190,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     } else if (reply->err == ERR_DENIED) {
         log_denial(r, reply->message);
     } else if (needs_record(r, reply)) {
-        if (r->kind == RECORD_DOWNLOAD) {
-            find_user_audit(r)->backup_index = get_backup_index(reply);
-        }
-        if (r->subject[0] == 0) { /* The name of a state machine is known only after `load`. */
-            view_text(reply->result, "name", r->subject, sizeof r->subject);
-        }
-        if (!r->is_logged) {
-            write_log_line(r);
-        }
-        if (!r->is_control_record) {
-            emit_event(r, reply->err == ERR_OK);
-        }
+        complete_record(r, reply);
     }
     r->reply.fn(r->reply.ctx, reply);
     buffer_close(&r->detail);
@@ -254,25 +268,45 @@ static void log_console_input(const struct call *c, const struct record *r)
 {
     const struct log_field fields[] = {log_text("subject", r->subject),
                                        log_text("by", get_actor(r)), log_text("client", r->address),
-                                       log_raw("source", get_text_param(c, 2))};
+                                       log_raw("source", get_text_param(c, APP_PARAM_OPERAND))};
     log_write_audit(c->n->ports.log, LOG_LEVEL_INFO, "console input", fields,
                     sizeof fields / sizeof *fields);
 }
 
-/* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". The parameters begin with the member, the
- * app, and the command or index. */
+/* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". */
 static void describe_app_request(const struct call *c, struct record *r)
 {
     char member[TEXT_BYTES], app[TEXT_BYTES], command[TEXT_BYTES] = "";
-    copy_printable(get_text_param(c, 0), member);
-    copy_printable(get_text_param(c, 1), app);
+    copy_printable(get_text_param(c, APP_PARAM_MEMBER), member);
+    copy_printable(get_text_param(c, APP_PARAM_APP), app);
     if (strcmp(r->method, "app_call") == 0) {
-        copy_printable(get_text_param(c, 2), command);
+        copy_printable(get_text_param(c, APP_PARAM_OPERAND), command);
     } else if (strcmp(r->method, "hook_skip") == 0) {
-        snprintf(command, sizeof command, "%" PRIu64, view_as_u64(view_at(c->params, 2)));
+        snprintf(command, sizeof command, "%" PRIu64,
+                 view_as_u64(view_at(c->params, APP_PARAM_OPERAND)));
     }
     snprintf(r->subject, sizeof r->subject, "%.64s%s%.64s on %.64s", app,
              command[0] != 0 ? " " : "", command, member[0] != 0 ? member : "the leader");
+}
+
+static void describe_download(const struct call *c, struct record *r)
+{
+    r->is_first_chunk = view_as_u64(view_at(c->params, DOWNLOAD_PARAM_OFFSET)) == 0;
+    snprintf(r->subject, sizeof r->subject, "backup");
+    snprintf(r->action, sizeof r->action, "requested a backup");
+}
+
+/* Sets the subject to the first parameter, which is an index or the name of a member or an
+ * invitation. That of `load` is source code, so complete_record() supplies its subject. */
+static void describe_by_first_param(const struct call *c, struct record *r)
+{
+    const struct bytes first = view_at(c->params, 0);
+    char text[TEXT_BYTES];
+    if (view_as_u64(first) != 0) {
+        snprintf(r->subject, sizeof r->subject, "%" PRIu64, view_as_u64(first));
+    } else if (strcmp(r->method, "load") != 0) {
+        copy_printable(bytes_of_string(view_as_text(first, text, sizeof text)), r->subject);
+    }
 }
 
 static enum record_kind classify_method(const struct call *c)
@@ -289,10 +323,6 @@ static enum record_kind classify_method(const struct call *c)
 struct audit_reply audit_method(const struct call *c)
 {
     struct record r = make_record(c->n, c->caller->user, c->method->name);
-    /* By default, the subject is the first parameter, which is an index or the name of a member or
-     * an invitation. That of `load` is source code, so on_reply() supplies its subject. */
-    const struct bytes first = view_at(c->params, 0);
-    char text[TEXT_BYTES];
     r.kind = classify_method(c);
     if ((c->method->flags & METHOD_ACTS_ON_APP) != 0) {
         describe_app_request(c, &r);
@@ -300,16 +330,11 @@ struct audit_reply audit_method(const struct call *c)
             log_console_input(c, &r);
         }
     } else if (r.kind == RECORD_DOWNLOAD) {
-        const uint64_t offset = view_as_u64(view_at(c->params, 3));
-        r.is_first_chunk = offset == 0;
-        snprintf(r.subject, sizeof r.subject, "backup");
-        snprintf(r.action, sizeof r.action, "requested a backup");
+        describe_download(c, &r);
     } else if (strcmp(r.method, "snapshot") == 0) {
         copy_printable(bytes_of_string(c->n->name), r.subject);
-    } else if (view_as_u64(first) != 0) {
-        snprintf(r.subject, sizeof r.subject, "%" PRIu64, view_as_u64(first));
-    } else if (strcmp(r.method, "load") != 0) {
-        copy_printable(bytes_of_string(view_as_text(first, text, sizeof text)), r.subject);
+    } else {
+        describe_by_first_param(c, &r);
     }
     return await_reply(c, &r);
 }
