@@ -269,6 +269,15 @@ enum err membership_check_name(const char *name, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+uint32_t membership_count_voters(const struct membership *m)
+{
+    uint32_t voters = 0;
+    for (uint32_t i = 0; i < m->count; i++) {
+        voters += m->at[i].voter;
+    }
+    return voters;
+}
+
 void membership_to_raft(const struct membership *m, struct raft_members *out)
 {
     out->count = m->count;

@@ -93,6 +93,8 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out);
 enum err membership_check_name(const char *name, struct errmsg *errmsg);
 /* Extracts the IDs and voter flags, which are all that the Raft core needs. */
 void membership_to_raft(const struct membership *m, struct raft_members *out);
+/* Returns the number of members that vote now, which excludes learners awaiting promotion. */
+uint32_t membership_count_voters(const struct membership *m);
 /* These set and compare the hash of a member's public key. A NULL key stands for no key. */
 void membership_set_key(struct membership_member *m, const uint8_t *key);
 bool membership_has_key(const struct membership_member *m, const uint8_t *key);

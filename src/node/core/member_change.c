@@ -6,7 +6,7 @@
 #include "auth/token.h"
 #include "base/nearest.h"
 
-static struct membership_member *find_name(struct membership *m, const char *name)
+static struct membership_member *find_member(struct membership *m, const char *name)
 {
     for (uint32_t i = 0; i < m->count; i++) {
         if (strcmp(m->at[i].name, name) == 0) {
@@ -26,6 +26,17 @@ static struct membership_invitation *find_invitation(struct membership *m, const
     return NULL;
 }
 
+/* Each invitation reserves the place of one member. */
+static bool is_full(const struct membership *m)
+{
+    return m->count + m->invited_count == RAFT_MEMBERS_MAX;
+}
+
+static bool is_keyless(const struct membership_member *member)
+{
+    return membership_has_key(member, NULL);
+}
+
 /* Returns true for the token with which a new node takes the place of a replaced member. Such an
  * invitation reserves the name and the address of that member. */
 static bool is_replacement_token(const struct membership_invitation *invited)
@@ -34,7 +45,7 @@ static bool is_replacement_token(const struct membership_invitation *invited)
 }
 
 /* Returns the name of the member or invitation that uses this address, or NULL. */
-static const char *find_member_by_address(const struct membership *m, const char *address)
+static const char *find_address_owner(const struct membership *m, const char *address)
 {
     for (uint32_t i = 0; i < m->count; i++) {
         if (strcmp(m->at[i].address, address) == 0) {
@@ -57,7 +68,7 @@ static enum err invite_by_address(struct membership *m, const struct member_chan
     if (membership_check_name(change->name, errmsg) != ERR_OK) {
         return ERR_INVALID;
     }
-    const struct membership_member *known = find_name(m, change->name);
+    const struct membership_member *known = find_member(m, change->name);
     struct membership_invitation *invited = find_invitation(m, change->name);
     if (known != NULL && strcmp(known->address, change->address) == 0) {
         return ERR_EXISTS;
@@ -68,7 +79,7 @@ static enum err invite_by_address(struct membership *m, const struct member_chan
                           "use moonkeeper members update",
                           change->name, known->address);
     }
-    const char *owner = find_member_by_address(m, change->address);
+    const char *owner = find_address_owner(m, change->address);
     if (owner != NULL && strcmp(owner, change->name) == 0) {
         return ERR_EXISTS;
     }
@@ -76,7 +87,7 @@ static enum err invite_by_address(struct membership *m, const struct member_chan
         return err_format(errmsg, ERR_CONFLICT, "%s is the peer address of another member, %s",
                           change->address, owner);
     }
-    if (invited == NULL && m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+    if (invited == NULL && is_full(m)) {
         return err_format(errmsg, ERR_TOO_LARGE,
                           "the cluster has reached the limit of %d members; remove one first",
                           RAFT_MEMBERS_MAX);
@@ -88,15 +99,6 @@ static enum err invite_by_address(struct membership *m, const struct member_chan
     snprintf(invited->name, sizeof invited->name, "%s", change->name);
     snprintf(invited->address, sizeof invited->address, "%s", change->address);
     return ERR_OK;
-}
-
-static uint32_t count_voters(const struct membership *m)
-{
-    uint32_t voters = 0;
-    for (uint32_t i = 0; i < m->count; i++) {
-        voters += m->at[i].voter;
-    }
-    return voters;
 }
 
 /* Withdraws the invitation with this token hash. Members that joined with the token can no longer
@@ -119,7 +121,7 @@ static void revoke_token(struct membership *m, const uint8_t token[MEMBER_KEY_BY
 static enum err remove_member(struct membership *m, struct membership_member *member,
                               struct errmsg *errmsg)
 {
-    if (member->voter && count_voters(m) == 1) {
+    if (member->voter && membership_count_voters(m) == 1) {
         return err_format(errmsg, ERR_INVALID, "%s is the only voter: promote another member first",
                           member->name);
     }
@@ -169,11 +171,11 @@ static enum err invite_by_token(struct membership *m, const struct member_change
     if (find_invitation_by_token(m, change) != NULL) {
         return ERR_EXISTS;
     }
-    if (find_name(m, change->name) != NULL || find_invitation(m, change->name) != NULL) {
+    if (find_member(m, change->name) != NULL || find_invitation(m, change->name) != NULL) {
         return err_format(errmsg, ERR_CONFLICT, "a member or invitation named %s already exists",
                           change->name);
     }
-    if (m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+    if (is_full(m)) {
         return err_format(
             errmsg, ERR_TOO_LARGE,
             "the cluster has reached the limit of %d members and invitations; remove one first",
@@ -188,7 +190,7 @@ static enum err invite_by_token(struct membership *m, const struct member_change
 }
 
 /* Picks the first unused name of the form "nN". */
-static void next_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
+static void choose_unused_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
 {
     unsigned number = 0;
     do {
@@ -200,7 +202,7 @@ static void next_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
 static bool is_key_in_use(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
 {
     for (uint32_t i = 0; i < m->count; i++) {
-        if (membership_has_key(&m->at[i], key) && !membership_has_key(&m->at[i], NULL)) {
+        if (membership_has_key(&m->at[i], key) && !is_keyless(&m->at[i])) {
             return true;
         }
     }
@@ -241,6 +243,40 @@ static enum err existing_member_error(const char *name, const char *address, str
                       name, address, name);
 }
 
+/* Checks that the name and the address of a joining member are unused. Errors: CONFLICT. */
+static enum err check_name_and_address(const struct membership *m,
+                                       const struct membership_invitation *invited,
+                                       const struct membership_member *member,
+                                       struct errmsg *errmsg)
+{
+    const char *owner = find_address_owner(m, member->address);
+    if (owner != NULL) {
+        return existing_member_error(owner, member->address, errmsg);
+    }
+    if (membership_find_name(m, member->name) != NULL) {
+        return existing_member_error(member->name, "another address", errmsg);
+    }
+    /* Names are unique across members and invitations. The member may take the name of its own
+     * invitation only with the last use, which withdraws the invitation. */
+    const struct membership_invitation *other = membership_find_invitation(m, member->name);
+    if (other != NULL && (other != invited || invited->uses > 1)) {
+        return err_format(errmsg, ERR_CONFLICT,
+                          "an invitation named %s already exists; choose another name, or withdraw "
+                          "it on a member: moonkeeper members remove %s",
+                          member->name, member->name);
+    }
+    return ERR_OK;
+}
+
+/* Consumes one use of an invitation. The last use withdraws it, which invalidates the pointer. */
+static void use_invitation(struct membership *m, struct membership_invitation *invited)
+{
+    invited->uses--;
+    if (invited->uses == 0) {
+        membership_withdraw(m, invited);
+    }
+}
+
 /* Adds the joining node as a learner, and consumes one use of its invitation. */
 static enum err add_member(struct membership *m, struct membership_invitation *invited,
                            const struct member_change *change, struct errmsg *errmsg)
@@ -260,29 +296,15 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
         memcpy(member.name, invited->name, sizeof member.name);
         invited->address[0] = 0; /* Release the address, which the new member may reuse. */
     } else if (member.name[0] == 0) {
-        next_name(m, member.name);
+        choose_unused_name(m, member.name);
     }
-    const char *owner = find_member_by_address(m, member.address);
-    if (owner != NULL) {
-        return existing_member_error(owner, member.address, errmsg);
+    enum err e = check_name_and_address(m, invited, &member, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    if (find_name(m, member.name) != NULL) {
-        return existing_member_error(member.name, "another address", errmsg);
-    }
-    /* Names are unique across members and invitations. The member may take the name of its own
-     * invitation only with the last use, which withdraws the invitation. */
-    const struct membership_invitation *other = find_invitation(m, member.name);
-    if (other != NULL && (other != invited || invited->uses > 1)) {
-        return err_format(errmsg, ERR_CONFLICT,
-                          "an invitation named %s already exists; choose another name, or withdraw "
-                          "it on a member: moonkeeper members remove %s",
-                          member.name, member.name);
-    }
-    if (--invited->uses == 0) {
-        membership_withdraw(m, invited);
-    }
+    use_invitation(m, invited);
     /* This check comes last, because a withdrawn invitation makes room for the member. */
-    if (m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+    if (is_full(m)) {
         return err_format(errmsg, ERR_TOO_LARGE, "the cluster has reached the limit of %d members",
                           RAFT_MEMBERS_MAX);
     }
@@ -304,9 +326,7 @@ static enum err refresh_member(struct membership *m, struct membership_invitatio
             "with moonkeeper invite",
             member->name, used.name);
     }
-    if (--invited->uses == 0) {
-        membership_withdraw(m, invited);
-    }
+    use_invitation(m, invited);
     if (!token_hash_equal(member->token, used.token)) {
         revoke_token(m, member->token);
         memcpy(member->token, used.token, sizeof member->token);
@@ -339,14 +359,6 @@ static enum err join_member(struct membership *m, const struct member_change *ch
     return add_member(m, invited, change, errmsg);
 }
 
-static enum err promote(struct membership_member *member)
-{
-    bool was_voter = member->voter;
-    member->voter = true;
-    member->will_vote = false;
-    return was_voter ? ERR_EXISTS : ERR_OK;
-}
-
 static void set_invitation_token(struct membership_invitation *invited,
                                  const struct member_change *change)
 {
@@ -375,7 +387,7 @@ static enum err reissue_replacement(struct membership *m, const struct member_ch
 static enum err replace_member(struct membership *m, const struct member_change *change,
                                struct errmsg *errmsg)
 {
-    struct membership_member *member = find_name(m, change->name);
+    struct membership_member *member = find_member(m, change->name);
     if (member == NULL) {
         return reissue_replacement(m, change, errmsg);
     }
@@ -388,8 +400,7 @@ static enum err replace_member(struct membership *m, const struct member_change 
     *invited = (struct membership_invitation){.will_vote = old.voter || old.will_vote};
     memcpy(invited->name, old.name, sizeof invited->name);
     memcpy(invited->address, old.address, sizeof invited->address);
-    const bool has_key = !membership_has_key(&old, NULL);
-    if (has_key) {
+    if (!is_keyless(&old)) {
         set_invitation_token(invited, change);
     }
     return ERR_OK;
@@ -398,14 +409,14 @@ static enum err replace_member(struct membership *m, const struct member_change 
 static enum err update_address(struct membership *m, const struct member_change *change,
                                struct errmsg *errmsg)
 {
-    struct membership_member *member = find_name(m, change->name);
+    struct membership_member *member = find_member(m, change->name);
     if (member == NULL) {
         return unknown_member_error(m, change->name, errmsg);
     }
     if (strcmp(member->address, change->address) == 0) {
         return ERR_EXISTS;
     }
-    const char *owner = find_member_by_address(m, change->address);
+    const char *owner = find_address_owner(m, change->address);
     if (owner != NULL) {
         return err_format(errmsg, ERR_CONFLICT,
                           "cannot update %s: %s is the address of %s. Update or remove %s first",
@@ -416,29 +427,39 @@ static enum err update_address(struct membership *m, const struct member_change 
     return ERR_OK;
 }
 
-/* Promotes or removes a member or an invitation. */
-static enum err promote_or_remove(struct membership *m, const struct member_change *change,
-                                  struct errmsg *errmsg)
+static enum err promote_member(struct membership *m, const char *name, struct errmsg *errmsg)
 {
-    struct membership_member *member = find_name(m, change->name);
-    struct membership_invitation *invited = find_invitation(m, change->name);
-    bool removes = change->kind == MEMBER_CHANGE_REMOVE;
+    struct membership_member *member = find_member(m, name);
     if (member != NULL) {
-        return removes ? remove_member(m, member, errmsg) : promote(member);
+        const bool was_voter = member->voter;
+        member->voter = true;
+        member->will_vote = false;
+        return was_voter ? ERR_EXISTS : ERR_OK;
     }
-    if (invited != NULL && removes) {
+    if (find_invitation(m, name) != NULL) {
+        return ERR_BUSY; /* The node has not joined yet. */
+    }
+    return unknown_member_error(m, name, errmsg);
+}
+
+static enum err remove_member_or_invitation(struct membership *m, const char *name,
+                                            struct errmsg *errmsg)
+{
+    struct membership_member *member = find_member(m, name);
+    if (member != NULL) {
+        return remove_member(m, member, errmsg);
+    }
+    const struct membership_invitation *invited = find_invitation(m, name);
+    if (invited != NULL) {
         const struct membership_invitation withdrawn = *invited;
         membership_withdraw(m, invited);
         revoke_token(m, withdrawn.token);
         return ERR_OK;
     }
-    if (invited != NULL) {
-        return ERR_BUSY;
-    }
-    if (removes && membership_name_was_removed(m, change->name)) {
+    if (membership_name_was_removed(m, name)) {
         return ERR_EXISTS; /* A retried request. */
     }
-    return unknown_member_error(m, change->name, errmsg);
+    return unknown_member_error(m, name, errmsg);
 }
 
 enum err member_change_apply(struct membership *m, const struct member_change *change,
@@ -456,8 +477,9 @@ enum err member_change_apply(struct membership *m, const struct member_change *c
     case MEMBER_CHANGE_UPDATE:
         return update_address(m, change, errmsg);
     case MEMBER_CHANGE_PROMOTE:
+        return promote_member(m, change->name, errmsg);
     case MEMBER_CHANGE_REMOVE:
         break;
     }
-    return promote_or_remove(m, change, errmsg);
+    return remove_member_or_invitation(m, change->name, errmsg);
 }

@@ -9,6 +9,12 @@
 
 enum { RETRY_US = 20000 }; /* Retry interval while the core is busy. */
 
+/* Returns true once the entry for the change has been appended. */
+static bool is_in_log(const struct change *c)
+{
+    return c->at.index != 0;
+}
+
 static void reject_request(struct node *n, const struct change_request *q, enum err err,
                            const char *message)
 {
@@ -173,7 +179,7 @@ void change_applied(struct node *n, struct raft_pos pos)
 void change_on_snapshot_installed(struct node *n)
 {
     const struct change *c = &n->change;
-    if (c->at.index != 0 && c->at.index <= n->apply.last_applied) {
+    if (is_in_log(c) && c->at.index <= n->apply.last_applied) {
         finish_change(n, ERR_OUTCOME_UNKNOWN,
                       "leadership was lost and the outcome of the change is unknown; check "
                       "moonkeeper members");
@@ -185,11 +191,16 @@ void change_on_snapshot_installed(struct node *n)
 static bool is_entry_overwritten(const struct node *n)
 {
     const struct change *c = &n->change;
-    return c->active && c->at.index != 0 && raft_term_at(n->raft, c->at.index) != c->at.term &&
+    return c->active && is_in_log(c) && raft_term_at(n->raft, c->at.index) != c->at.term &&
            c->at.index > n->commit_index;
 }
 
 /* ---- Request handling ------------------------------------------------------------------------ */
+
+static bool is_stopping(const struct node *n)
+{
+    return n->failed || n->shutdown.stage >= SHUTDOWN_DRAIN;
+}
 
 static void forward_to_leader(struct node *n, const struct change_request *q)
 {
@@ -226,8 +237,8 @@ void change_on_removed(struct node *n)
 /* Returns true for a join whose token matches no invitation in any retained configuration. Such
  * requests are rejected immediately, so that token guessing cannot consume log entries or delay
  * other changes. */
-static bool has_invalid_join_token(const struct node *n, const struct member_change *change,
-                                   struct errmsg *errmsg)
+static bool has_unknown_token(const struct node *n, const struct member_change *change,
+                              struct errmsg *errmsg)
 {
     if (change->kind != MEMBER_CHANGE_JOIN) {
         return false;
@@ -249,10 +260,11 @@ static void handle_unknown_token(struct node *n, const struct change_request *q,
 {
     enum { PENDING_MAX = 16 };
     const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
-    bool running = !n->failed && n->shutdown.stage < SHUTDOWN_DRAIN;
+    const bool can_forward =
+        !is_stopping(n) && leader != NULL && leader->up && n->peer_rpc.count < PENDING_MAX;
     if (node_is_leader(n) && raft_has_lease(n->raft, node_now(n))) {
         reject_request(n, q, ERR_DENIED, errmsg->text);
-    } else if (running && leader != NULL && leader->up && n->peer_rpc.count < PENDING_MAX) {
+    } else if (can_forward) {
         forward_to_leader(n, q);
     } else {
         reject_request(n, q, ERR_BUSY,
@@ -270,11 +282,11 @@ static bool has_invalid_address(const struct node *n, const struct member_change
 void change_begin(struct node *n, const struct change_request *q)
 {
     struct errmsg errmsg = {""};
-    if (has_invalid_join_token(n, &q->change, &errmsg)) {
+    if (has_unknown_token(n, &q->change, &errmsg)) {
         handle_unknown_token(n, q, &errmsg);
     } else if (has_invalid_address(n, &q->change, &errmsg)) {
         reject_request(n, q, ERR_INVALID, errmsg.text);
-    } else if (n->failed || n->shutdown.stage >= SHUTDOWN_DRAIN) {
+    } else if (is_stopping(n)) {
         reject_request(n, q, ERR_SHUTDOWN, NULL);
     } else if (!node_is_leader(n)) {
         forward_to_leader(n, q);
@@ -296,7 +308,7 @@ static void time_out(struct node *n)
         /* A redundant request may repeat an uncommitted change that can still take effect. */
         finish_change(n, c->result == ERR_OK ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT,
                       "timed out confirming the membership: the leader cannot reach a quorum");
-    } else if (c->at.index != 0) {
+    } else if (is_in_log(c)) {
         finish_change(n, ERR_OUTCOME_UNKNOWN,
                       "the change is in the log but not committed yet; check moonkeeper members");
     } else if (c->request.change.kind == MEMBER_CHANGE_PROMOTE) {
@@ -310,7 +322,7 @@ static void time_out(struct node *n)
 
 static bool awaits_retry(const struct change *c)
 {
-    return c->tried && c->at.index == 0;
+    return c->tried && !is_in_log(c);
 }
 
 void change_tick(struct node *n, uint64_t now_us)
@@ -339,5 +351,5 @@ uint64_t change_deadline(const struct node *n)
 
 void change_close(struct node *n)
 {
-    finish_change(n, n->change.at.index != 0 ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN, NULL);
+    finish_change(n, is_in_log(&n->change) ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN, NULL);
 }
