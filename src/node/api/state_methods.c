@@ -26,8 +26,10 @@ static const struct option_names load_options = {
 static struct bytes restricted_user_name(const struct call *c)
 {
     const struct user *u = c->caller->user;
-    return u == NULL || user_has_permission(u, "admin", (struct bytes){0}) ? (struct bytes){0}
-                                                                           : u->name;
+    if (u == NULL || user_has_permission(u, "admin", (struct bytes){0})) {
+        return (struct bytes){0};
+    }
+    return u->name;
 }
 
 /* Returns the caller's token or, if it has none, its name. Empty for internal callers. */
@@ -276,15 +278,19 @@ void method_range_close(const struct call *c, struct params *p)
     call_reply_status(c, ERR_OK, NULL);
 }
 
+static struct bytes read_optional_key(struct params *p)
+{
+    return params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+}
+
 void method_changes(const struct call *c, struct params *p)
 {
     bool has_prefix = params_next(p); /* Only scripts may omit the prefix; see script/script.h. */
     struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t from = params_optional_u64(p);
     uint64_t timeout_us = params_timeout_us(p);
-    struct bytes first_key =
-        params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
-    struct bytes end_key = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+    struct bytes first_key = read_optional_key(p);
+    struct bytes end_key = read_optional_key(p);
     uint64_t last = params_optional_u64(p);
     uint64_t batch_bytes = params_optional_u64(p);
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {

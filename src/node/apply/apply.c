@@ -117,7 +117,11 @@ static enum err update_user_leases(struct node *n, const struct machine_command 
     return ERR_OK;
 }
 
-#define SKIPPED_MESSAGE "an operator skipped this log entry because no node could apply it"
+static enum err reject_skipped(struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_REJECTED,
+                      "an operator skipped this log entry because no node could apply it");
+}
 
 /* Checks the fence and the permissions of a command, and passes it to its state machine. The result
  * is left in apply.result. ERR_IO is a failure of this node; any other error is the outcome on
@@ -173,7 +177,7 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
     struct machine_info info = {0};
     struct state_hash before = state_hash(n->state);
     outcome->err = skip_lookup(n, pos.index) == SKIP_COMMITTED
-                       ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
+                       ? reject_skipped(errmsg)
                        : machines_install(n->machines, &at, e->payload, &info, errmsg);
     outcome->message = bytes_of_string(errmsg->text);
     if (outcome->err == ERR_OK) {
@@ -215,6 +219,27 @@ static bool has_idempotency_key(const struct entry *e)
     return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0;
 }
 
+/* Runs a command that its session has not seen, unless it is skipped, and records the outcome.
+ * if_fenced is the entry under which the outcome FENCED is recorded. */
+static void apply_fresh_command(struct node *n, struct raft_pos pos, const struct entry *e,
+                                const struct entry *if_fenced, bool is_skipped,
+                                struct outcome *outcome, struct errmsg *errmsg)
+{
+    outcome->err = is_skipped ? reject_skipped(errmsg) : run_command(n, pos, e, errmsg);
+    outcome->message = bytes_of_string(errmsg->text);
+    outcome->result = buffer_bytes(&n->apply.result);
+    if (outcome->err == ERR_IO) {
+        return; /* The entry is retried, and must then not count as a duplicate. */
+    }
+    sessions_record(&n->sessions, outcome->err == ERR_FENCED ? if_fenced : e, outcome);
+    /* This adds the source line to the message. The line is not part of the replicated outcome, so
+     * sessions_record() must come first. */
+    if (outcome->err == ERR_MACHINE_ERROR) {
+        machine_errors_add(n, e->machine, errmsg);
+        outcome->message = bytes_of_string(errmsg->text);
+    }
+}
+
 /* Runs a command unless it is skipped, a duplicate or expired, and records it in its session. The
  * outcome borrows from errmsg and apply.result. */
 static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
@@ -225,13 +250,13 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     /* Do not look up a skipped command's idempotency key, because the stored outcome may have
      * caused the crash. */
     if (is_skipped && e->seq == 0) {
-        outcome->err = err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE);
+        outcome->err = reject_skipped(errmsg);
         outcome->message = bytes_of_string(errmsg->text);
         return SESSION_FRESH;
     }
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
     /* An earlier copy that was fenced is recorded under the qualified key, so check that too. */
-    const struct entry *if_fenced = e; /* Entry under which the outcome FENCED is recorded. */
+    const struct entry *if_fenced = e;
     struct entry qualified;
     if (verdict == SESSION_FRESH && has_idempotency_key(e)) {
         qualified = qualify_key(e);
@@ -239,9 +264,10 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
         verdict = sessions_check(&n->sessions, if_fenced, outcome);
     }
     if (verdict == SESSION_FRESH) {
-        outcome->err = is_skipped ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
-                                  : run_command(n, pos, e, errmsg);
-    } else if (verdict == SESSION_EXPIRED) {
+        apply_fresh_command(n, pos, e, if_fenced, is_skipped, outcome, errmsg);
+        return verdict;
+    }
+    if (verdict == SESSION_EXPIRED) {
         outcome->err = ERR_EXPIRED;
     } else {
         /* Copy the cached outcome, which points into state that is about to change. */
@@ -251,16 +277,6 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     }
     outcome->message = bytes_of_string(errmsg->text);
     outcome->result = buffer_bytes(&n->apply.result);
-    /* After ERR_IO the entry is retried, and must then not count as a duplicate. */
-    if (verdict == SESSION_FRESH && outcome->err != ERR_IO) {
-        sessions_record(&n->sessions, outcome->err == ERR_FENCED ? if_fenced : e, outcome);
-    }
-    /* This adds the source line to the message. The line is not part of the replicated outcome, so
-     * sessions_record() must come first. */
-    if (verdict == SESSION_FRESH && outcome->err == ERR_MACHINE_ERROR) {
-        machine_errors_add(n, e->machine, errmsg);
-        outcome->message = bytes_of_string(errmsg->text);
-    }
     return verdict;
 }
 
@@ -293,6 +309,13 @@ static void report_applied(struct node *n, struct raft_pos pos, const struct ent
     }
 }
 
+/* A skipped internal entry only advances the time. A skipped command still needs an outcome. */
+static enum entry_kind kind_when_skipped(enum entry_kind kind)
+{
+    bool is_internal = kind == ENTRY_NOOP || kind == ENTRY_SESSION || kind == ENTRY_VERSION;
+    return is_internal ? ENTRY_TIME : kind;
+}
+
 /* Applies the next entry and advances last_applied. If the entry fails with ERR_IO, the node
  * becomes stuck and last_applied does not change. */
 static void apply_entry(struct node *n, struct raft_pos pos, const struct entry *e,
@@ -303,10 +326,7 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
     enum session_verdict verdict = SESSION_FRESH;
     buffer_clear(&n->apply.result);
     bool is_skipped = skip_lookup(n, pos.index) == SKIP_COMMITTED;
-    bool is_internal =
-        e->kind == ENTRY_NOOP || e->kind == ENTRY_SESSION || e->kind == ENTRY_VERSION;
-    /* A skipped internal entry only advances the time. A skipped command needs an outcome. */
-    switch (is_skipped && is_internal ? ENTRY_TIME : e->kind) {
+    switch (is_skipped ? kind_when_skipped(e->kind) : e->kind) {
     case ENTRY_NOOP:
         save_fencing_token(n, pos.index);
         break;
@@ -410,6 +430,16 @@ static bool may_get_stuck(const struct node *n, raft_index index, const struct e
            n->cluster_version.current > n->cluster_version.supported;
 }
 
+/* Announces the entry to the observer, which can refuse it to simulate a crash. */
+static bool observer_simulates_crash(struct node *n, struct raft_pos pos, const struct entry *e)
+{
+    const struct node_observer *observer = &n->options.observer;
+    if (observer->applying == NULL || skip_lookup(n, pos.index) != SKIP_NONE) {
+        return false;
+    }
+    return !observer->applying(observer->ctx, pos, e);
+}
+
 /* Applies the entry after last_applied. Returns false if the node must wait for a disk read or for
  * the commit of a skip marker, or if it is stuck or has failed. */
 static bool apply_next(struct node *n)
@@ -429,9 +459,8 @@ static bool apply_next(struct node *n)
     }
     /* If the process crashes now, the guardian attributes the crash to this entry. */
     guardian_page_update_work(n->ports.page, pos.index);
-    if (n->options.observer.applying != NULL && skip_lookup(n, pos.index) == SKIP_NONE &&
-        !n->options.observer.applying(n->options.observer.ctx, pos, &e)) {
-        n->apply.failed = true; /* The observer simulates such a crash. */
+    if (observer_simulates_crash(n, pos, &e)) {
+        n->apply.failed = true;
         return false;
     }
     apply_entry(n, pos, &e, body.size);

@@ -68,7 +68,9 @@ static struct slice encode_sums(const struct node *n)
     const struct machine_sums *s = &n->hash_check.sums;
     uint32_t machines = 0;
     for (size_t i = 0; i < s->count; i++) {
-        machines += !is_zero(s->list[i].hash);
+        if (!is_zero(s->list[i].hash)) {
+            machines++;
+        }
     }
     struct buffer out = {0};
     write_array(&out, 1 + machines);
@@ -136,7 +138,8 @@ void hash_check_restore_end(struct node *n)
     /* The running check and the last result describe the old state. */
     end_check(&n->hash_check);
     if (hash_check_has_diverged(n, n->id)) {
-        n->hash_check.result.diverged_index = n->hash_check.result.diverged_count = 0;
+        n->hash_check.result.diverged_index = 0;
+        n->hash_check.result.diverged_count = 0;
     }
     for (int i = 0; i < HASH_CHECK_POINTS; i++) { /* Discard the old state's checkpoints. */
         slice_close(&n->hash_check.points[i].sums);
@@ -178,6 +181,19 @@ static struct bytes name_of_sum(struct bytes sum)
     return read_str(&r, ENTRY_MACHINE_NAME_MAX);
 }
 
+/* Returns the name that sorts first. One of the sums may be empty, because its list has ended. */
+static struct bytes lesser_name(struct bytes sum_a, struct bytes sum_b)
+{
+    if (sum_a.size == 0) {
+        return name_of_sum(sum_b);
+    }
+    if (sum_b.size == 0) {
+        return name_of_sum(sum_a);
+    }
+    const struct bytes a = name_of_sum(sum_a), b = name_of_sum(sum_b);
+    return bytes_compare(b, a) < 0 ? b : a;
+}
+
 /* Finds the first state machine whose hash differs, or "" if there is none. */
 static void find_diverged_machine(struct bytes a, struct bytes b,
                                   char out[ENTRY_MACHINE_NAME_MAX + 1])
@@ -193,10 +209,7 @@ static void find_diverged_machine(struct bytes a, struct bytes b,
         struct bytes of_y = i < count_y ? read_raw(&y) : (struct bytes){0};
         if (!bytes_equal(of_x, of_y)) {
             /* The lists are sorted, so the lesser of two names is missing from the other list. */
-            const bool is_y_first =
-                of_x.size == 0 ||
-                (of_y.size > 0 && bytes_compare(name_of_sum(of_y), name_of_sum(of_x)) < 0);
-            const struct bytes name = name_of_sum(is_y_first ? of_y : of_x);
+            const struct bytes name = lesser_name(of_x, of_y);
             snprintf(out, ENTRY_MACHINE_NAME_MAX + 1, "%.*s", (int)name.size,
                      (const char *)name.data);
             return;
@@ -387,13 +400,10 @@ static void finish_check(struct node *n)
 {
     struct hash_check *h = &n->hash_check;
     const struct slice common = find_most_common(n)->sums;
-    const struct membership *members = members_current(n);
-    uint32_t voters = 0;
-    for (uint32_t i = 0; i < members->count; i++) {
-        voters += members->at[i].voter;
-    }
+    const uint32_t voters = membership_count_voters(members_current(n));
     bool is_majority = 2 * count_voters_with(n, common) > voters;
-    bool differs = !is_same_state(slice_bytes(h->replies[0].sums), slice_bytes(common));
+    const struct slice own = h->replies[0].sums;
+    bool differs = !is_same_state(slice_bytes(own), slice_bytes(common));
     if (node_is_leader(n)) {
         publish_result(n, slice_bytes(common));
     }
@@ -406,7 +416,7 @@ static void finish_check(struct node *n)
 struct check_request {
     struct node *n;
     raft_id id;
-    uint64_t number;
+    uint64_t check_number;
 };
 
 static void on_reply(void *ctx, const struct node_reply *reply)
@@ -414,7 +424,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     const struct check_request q = *(struct check_request *)ctx;
     free(ctx);
     struct hash_check *h = &q.n->hash_check;
-    if (h->check_number != q.number) {
+    if (h->check_number != q.check_number) {
         return;
     }
     struct reader r = reader_of(reply->result);
@@ -423,19 +433,39 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         h->replies[h->replies_count++] =
             (struct hash_check_reply){.id = q.id, .sums = slice_copy(sums)};
     }
-    if (--h->waiting == 0) {
+    h->waiting--;
+    if (h->waiting == 0) {
         finish_check(q.n);
     }
 }
 
-/* Chooses the index to compare. This is last_applied if the cluster is idle. Under load, followers
- * lag behind, so the second most recent checkpoint is used. */
-static raft_index choose_index(struct node *n)
+/* Asks each connected member for its sums at index. on_reply() collects them. */
+static void request_sums(struct node *n, raft_index index)
 {
     struct hash_check *h = &n->hash_check;
+    struct buffer params = {0};
+    write_array(&params, 1);
+    write_u64(&params, index);
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct peer_link *link = peers_find(n, members->at[i].id);
+        if (link != NULL && link->up && !peer_rpc_is_full(n)) {
+            struct check_request *q = NEW(struct check_request);
+            *q = (struct check_request){.n = n, .id = link->id, .check_number = h->check_number};
+            h->waiting++;
+            peer_rpc_request(n, link->id, "state_compare", buffer_bytes(&params), REPLY_TIMEOUT_US,
+                             on_reply, q);
+        }
+    }
+    buffer_close(&params);
+}
+
+/* Chooses the index to compare. This is last_applied if the cluster is idle. Under load, followers
+ * lag behind, so the second most recent checkpoint is used. */
+static raft_index choose_index(const struct node *n)
+{
     const raft_index applied = n->apply.last_applied;
-    const bool is_idle = applied - h->last_index < HASH_CHECK_INTERVAL;
-    h->last_index = applied;
+    const bool is_idle = applied - n->hash_check.last_index < HASH_CHECK_INTERVAL;
     if (is_idle || applied < 2 * HASH_CHECK_INTERVAL) {
         return applied;
     }
@@ -458,21 +488,7 @@ static void start_check(struct node *n, raft_index index)
     h->check_index = index;
     h->waiting = 0;
     h->replies[h->replies_count++] = (struct hash_check_reply){.id = n->id, .sums = own};
-    struct buffer params = {0};
-    write_array(&params, 1);
-    write_u64(&params, index);
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        const struct peer_link *link = peers_find(n, members->at[i].id);
-        if (link != NULL && link->up && !peer_rpc_is_full(n)) {
-            struct check_request *q = NEW(struct check_request);
-            *q = (struct check_request){.n = n, .id = link->id, .number = h->check_number};
-            h->waiting++;
-            peer_rpc_request(n, link->id, "state_compare", buffer_bytes(&params), REPLY_TIMEOUT_US,
-                             on_reply, q);
-        }
-    }
-    buffer_close(&params);
+    request_sums(n, index);
 }
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
@@ -481,7 +497,9 @@ void hash_check_tick(struct node *n, uint64_t now_us)
 {
     if (now_us >= hash_check_deadline(n)) {
         n->hash_check.check_us = now_us + CHECK_INTERVAL_US;
-        start_check(n, choose_index(n));
+        const raft_index index = choose_index(n);
+        n->hash_check.last_index = n->apply.last_applied;
+        start_check(n, index);
     }
 }
 

@@ -73,8 +73,8 @@ static void abort_install(struct node *n, enum err err, const struct errmsg *err
     state_restore_cancel(n->state);
     kv_history_import_close(n);
     store_load_close(&in->load);
-    /* Only a rollback loads the local snapshot instead of a received one. */
-    if (!in->state_only || in->load.incoming) {
+    const bool is_rollback = in->state_only && !in->load.incoming;
+    if (!is_rollback) {
         store_drop_incoming(n->store);
     }
     in->stage = INSTALL_NONE;
@@ -100,11 +100,31 @@ static enum err switch_state(struct node *n, struct errmsg *errmsg)
     return e;
 }
 
+static void notify_observer(struct node *n)
+{
+    if (n->options.observer.restored != NULL) {
+        n->options.observer.restored(n->options.observer.ctx, n->snapshot_install.last);
+    }
+}
+
+/* Tells the core that its log now begins after the snapshot. */
+static void report_success(struct node *n)
+{
+    const struct snapshot_install *in = &n->snapshot_install;
+    struct raft_members members;
+    membership_to_raft(&in->meta.members, &members);
+    struct raft_event event = {
+        .type = RAFT_EVENT_SNAPSHOT_INSTALLED,
+        .now_us = node_now(n),
+        .snapshot_installed = {.last = in->last, .members = &members, .ok = true}};
+    node_turn(n, &event);
+}
+
 /* Replaces the state and the log. */
 static void finish_install(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    raft_index before = n->apply.last_applied;
+    raft_index applied_before = n->apply.last_applied;
     struct errmsg errmsg = {""};
     const enum err reload_err = switch_state(n, &errmsg);
     n->snapshot_take.log_bytes = 0;
@@ -114,16 +134,8 @@ static void finish_install(struct node *n)
     skip_truncate(n, 0); /* The log is now empty. */
     members_replace(n, in->last.index, &in->meta.members);
     in->stage = INSTALL_NONE;
-    if (n->options.observer.restored != NULL) {
-        n->options.observer.restored(n->options.observer.ctx, in->last);
-    }
-    struct raft_members members;
-    membership_to_raft(&in->meta.members, &members);
-    struct raft_event event = {
-        .type = RAFT_EVENT_SNAPSHOT_INSTALLED,
-        .now_us = node_now(n),
-        .snapshot_installed = {.last = in->last, .members = &members, .ok = true}};
-    node_turn(n, &event);
+    notify_observer(n);
+    report_success(n);
     if (reload_err != ERR_OK) {
         apply_stop(n, reload_err, errmsg.text);
         return;
@@ -133,7 +145,7 @@ static void finish_install(struct node *n)
     proposals_on_snapshot_installed(n);
     change_on_snapshot_installed(n);
     log_info(n->ports.log, "snapshot installed", log_u64("index", in->last.index),
-             log_u64("before", before), log_u64("bytes", in->bytes),
+             log_u64("before", applied_before), log_u64("bytes", in->bytes),
              log_u64("took_ms", (node_now(n) - in->start_us) / 1000));
     hook_events_snapshot(n, "installed", store_snapshot(n->store), raft_leader(n->raft));
     n->view_stale = true;
@@ -142,17 +154,15 @@ static void finish_install(struct node *n)
 
 /* Replaces only the state. The node then resumes applying its existing log, starting after the
  * snapshot's last entry. */
-static void finish_resync(struct node *n)
+static void finish_state_only(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    raft_index before = n->apply.last_applied;
+    raft_index applied_before = n->apply.last_applied;
     struct errmsg errmsg = {""};
     const enum err reload_err = switch_state(n, &errmsg);
     members_apply_through(n, in->last.index);
     in->stage = INSTALL_NONE;
-    if (n->options.observer.restored != NULL) {
-        n->options.observer.restored(n->options.observer.ctx, in->last);
-    }
+    notify_observer(n);
     if (reload_err != ERR_OK) {
         apply_stop(n, reload_err, errmsg.text);
         return;
@@ -160,14 +170,14 @@ static void finish_resync(struct node *n)
     if (in->load.incoming) {
         divergence_on_state_replaced(n, false);
     }
-    if (in->last.index > before) {
+    if (in->last.index > applied_before) {
         snapshot_take_renew(n, in->last.index); /* The new state must survive a restart. */
-    } else { /* The state has not advanced, so the log is replayed up to `before`. */
-        n->snapshot_take.not_before_index = before;
+    } else { /* The state has not advanced, so the log is replayed up to applied_before. */
+        n->snapshot_take.not_before_index = applied_before;
         reads_on_rollback(n);
     }
     log_info(n->ports.log, "state resynchronized", log_u64("index", in->last.index),
-             log_u64("before", before));
+             log_u64("before", applied_before));
     stuck_clear(n);
     proposals_on_snapshot_installed(n);
     change_on_snapshot_installed(n);
@@ -285,7 +295,7 @@ static void on_load_done(struct node *n)
         if (in->load.incoming) {
             store_drop_incoming(n->store);
         }
-        finish_resync(n);
+        finish_state_only(n);
         return;
     }
     in->stage = INSTALL_FETCHING;
@@ -370,26 +380,28 @@ void snapshot_install_state_only(struct node *n, bool incoming)
         begin_loading(n, incoming);
         return;
     }
+    /* Without a snapshot, start from an empty state. */
     in->meta = (struct snapshot_meta){0};
     kv_history_import_begin(n, 0, (struct bytes){0});
-    state_restore_begin(n->state); /* Without a snapshot, start from an empty state. */
+    state_restore_begin(n->state);
     hash_check_restore_begin(n);
-    finish_resync(n);
+    finish_state_only(n);
 }
 
 /* ---- chunks --------------------------------------------------------------------------------- */
 
 /* Reports a failed write to the core. The core regards the installation as begun once it has
  * accepted the last chunk, so a failure of that chunk is a failure of the installation. */
-static void on_chunk_failed(struct node *n, const struct store_receive *r, struct raft_event *event)
+static void report_chunk_failure(struct node *n, const struct store_receive *r,
+                                 struct raft_event event)
 {
     log_failure(n, "cannot store snapshot chunk", r->err, &r->errmsg);
     if (r->end) {
-        report_failure(n, event->chunk_stored.last);
+        report_failure(n, event.chunk_stored.last);
         return;
     }
-    event->chunk_stored.failed = true;
-    node_turn(n, event);
+    event.chunk_stored.failed = true;
+    node_turn(n, &event);
 }
 
 static void on_chunk_stored(struct store_receive *receive)
@@ -412,7 +424,7 @@ static void on_chunk_stored(struct store_receive *receive)
             err_format(&receive->errmsg, ERR_BUSY, "this node is rolling back to its own snapshot");
     }
     if (receive->err != ERR_OK) {
-        on_chunk_failed(n, receive, &event);
+        report_chunk_failure(n, receive, event);
     } else {
         node_turn(n, &event);
         if (receive->end) {

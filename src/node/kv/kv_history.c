@@ -362,16 +362,17 @@ static raft_index skip_unchanged(struct node *n, const struct kv_history_query *
 
 /* ---- Queries --------------------------------------------------------------------------------- */
 
+/* Whether a scan goes on after a change, or else why the reply ends before that change. */
+enum scan_verdict { SCAN_CONTINUE, SCAN_LIMIT_REACHED, SCAN_OVERSIZED_ENTRY };
+
 struct history_scan {
     const struct kv_history_query *q;
     struct kv_history *history;
-    struct buffer changes; /* encoded */
-    uint32_t count;        /* Changes that matched. */
-    uint32_t visited;      /* Changes that were examined. */
-    raft_index last;       /* Index of the last change visited. */
-    raft_index added;      /* Index of the last change that matched. */
-    bool is_blocked;       /* The entry at `next` is oversized. */
-    raft_index next;       /* Resume index if the reply is full, otherwise 0. */
+    struct buffer changes;   /* encoded */
+    uint32_t matched;        /* Changes that matched. */
+    uint32_t visited;        /* Changes that were examined. */
+    raft_index last_visited; /* Index of the last change that was examined. */
+    raft_index last_matched; /* Index of the last change that matched. */
 };
 
 static void write_record(struct buffer *out, const char *name, struct bytes record)
@@ -402,7 +403,7 @@ static bool is_oversized(const struct kv_history *h, struct kv_change change,
 static bool has_reached_limit(const struct history_scan *scan, const struct kv_change *next)
 {
     const struct kv_history_query *q = scan->q;
-    if (scan->count >= REPLY_CHANGES_MAX || scan->changes.size >= REPLY_BYTES_MAX ||
+    if (scan->matched >= REPLY_CHANGES_MAX || scan->changes.size >= REPLY_BYTES_MAX ||
         scan->visited > VISITED_MAX) {
         return true;
     }
@@ -416,37 +417,37 @@ static bool is_wanted(const struct kv_history_query *q, raft_index index, struct
            (q->watcher == NULL || script_host_wants_change(q->watcher, index, key));
 }
 
-/* Adds a change if it matches the query. Returns false if the reply must end before it. `rest` is
- * the position after the change. */
-static bool scan_change(struct history_scan *scan, const struct kv_change *change,
-                        struct kv_history_position rest)
+static void write_change(const struct kv_change *change, struct bytes key, struct buffer *out)
+{
+    write_map(out, 2 + (uint32_t)(change->after.size > 0) + (uint32_t)(change->before.size > 0));
+    write_u64_field(out, "index", change->index);
+    write_text(out, "key");
+    machine_kv_write_key(key, out);
+    write_record(out, "after", change->after);
+    write_record(out, "before", change->before);
+}
+
+/* Adds a change to the reply if it matches the query. `rest` is the position after the change. */
+static enum scan_verdict scan_change(struct history_scan *scan, const struct kv_change *change,
+                                     struct kv_history_position rest)
 {
     scan->visited++;
-    const bool begins_entry = scan->last != change->index;
+    const bool begins_entry = scan->last_visited != change->index;
     if (begins_entry && has_reached_limit(scan, change)) {
-        scan->next = change->index;
-        return false;
+        return SCAN_LIMIT_REACHED;
     }
-    scan->last = change->index;
+    scan->last_visited = change->index;
     struct bytes key = key_of(scan->history, change);
     if (!is_wanted(scan->q, change->index, key)) {
-        return true;
+        return SCAN_CONTINUE;
     }
-    if (scan->added != change->index && is_oversized(scan->history, *change, rest)) {
-        scan->next = change->index;
-        scan->is_blocked = true;
-        return false;
+    if (scan->last_matched != change->index && is_oversized(scan->history, *change, rest)) {
+        return SCAN_OVERSIZED_ENTRY;
     }
-    scan->added = change->index;
-    scan->count++;
-    write_map(&scan->changes,
-              2 + (uint32_t)(change->after.size > 0) + (uint32_t)(change->before.size > 0));
-    write_u64_field(&scan->changes, "index", change->index);
-    write_text(&scan->changes, "key");
-    machine_kv_write_key(key, &scan->changes);
-    write_record(&scan->changes, "after", change->after);
-    write_record(&scan->changes, "before", change->before);
-    return true;
+    scan->last_matched = change->index;
+    scan->matched++;
+    write_change(change, key, &scan->changes);
+    return SCAN_CONTINUE;
 }
 
 static void write_changes(struct buffer *out, uint32_t count, struct bytes changes, raft_index next)
@@ -486,16 +487,20 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
     }
     struct kv_history_position at = kv_history_seek(h, from);
     struct kv_change change;
-    bool has_room = true;
-    while (has_room && scan.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
-        has_room = scan_change(&scan, &change, at);
+    enum scan_verdict verdict = SCAN_CONTINUE;
+    raft_index next = n->apply.last_applied + 1; /* Where the caller resumes. */
+    while (scan.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
+        verdict = scan_change(&scan, &change, at);
+        if (verdict != SCAN_CONTINUE) {
+            next = change.index;
+            break;
+        }
     }
-    bool has_reply = scan.count > 0 || !has_room;
-    if (scan.is_blocked && scan.count == 0) {
-        write_compacted(scan.next + 1, out); /* The caller can resume after the oversized entry. */
+    const bool has_reply = scan.matched > 0 || verdict != SCAN_CONTINUE;
+    if (verdict == SCAN_OVERSIZED_ENTRY && scan.matched == 0) {
+        write_compacted(next + 1, out); /* The caller can resume after the oversized entry. */
     } else if (has_reply) {
-        write_changes(out, scan.count, buffer_bytes(&scan.changes),
-                      scan.next != 0 ? scan.next : n->apply.last_applied + 1);
+        write_changes(out, scan.matched, buffer_bytes(&scan.changes), next);
     }
     buffer_close(&scan.changes);
     return has_reply;

@@ -376,33 +376,45 @@ static enum err finish_preparing(struct node *n, struct kv_cursor *c, struct buf
     return e;
 }
 
-/* Performs one step, and sets *stays_open unless the cursor has returned its last page. */
+/* Keeps a cursor, and the state that its scan points into, for another step. Errors: BUSY. */
+static enum err suspend_scan(struct node *n, struct kv_cursor *c, struct errmsg *errmsg)
+{
+    enum err e = keep_cursor(n, c, errmsg);
+    if (e == ERR_OK) {
+        kv_scan_pin(&c->scan);
+    }
+    return e;
+}
+
+/* Performs one step, and sets *stays_open unless the cursor has returned its last page. Writes no
+ * reply while the scan is incomplete. */
 static enum err advance_cursor(struct node *n, struct kv_cursor *c, struct buffer *out,
                                bool *stays_open, struct errmsg *errmsg)
 {
-    struct buffer *page = &n->ranges.page;
-    bool is_done = kv_scan_step(&c->scan);
+    const bool is_done = kv_scan_step(&c->scan);
     *stays_open = true;
-    if (is_done && c->query.prepare) {
+    if (!is_done) {
+        return suspend_scan(n, c, errmsg);
+    }
+    if (c->query.prepare) {
         return finish_preparing(n, c, out, errmsg);
     }
-    if (is_done) {
-        buffer_clear(page);
-        kv_scan_write(&c->scan, page);
-        *stays_open = !c->is_list && c->scan.written < c->scan.selected;
+    struct buffer *page = &n->ranges.page;
+    buffer_clear(page);
+    kv_scan_write(&c->scan, page);
+    if (c->is_list) {
+        *stays_open = false;
+        write_list_reply(c, buffer_bytes(page), out);
+        return ERR_OK;
     }
+    *stays_open = c->scan.written < c->scan.selected;
     if (*stays_open) {
-        enum err e = keep_cursor(n, c, errmsg);
+        enum err e = suspend_scan(n, c, errmsg);
         if (e != ERR_OK) {
             return e;
         }
-        kv_scan_pin(&c->scan);
     }
-    if (is_done && c->is_list) {
-        write_list_reply(c, buffer_bytes(page), out);
-    } else if (is_done) {
-        write_range_reply(c, buffer_bytes(page), *stays_open, out);
-    }
+    write_range_reply(c, buffer_bytes(page), *stays_open, out);
     return ERR_OK;
 }
 
