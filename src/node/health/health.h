@@ -3,6 +3,7 @@
  *   health.c    computes the list of problems
  *   progress.c  measures how long the disk, the log and the script thread have been stalled
  *   links.c     exchanges reports with the peers to test both directions of each link
+ *   clocks.c    compares the clocks in those reports
  *   machines.c  reports migrations of state machines
  *   monitor.c   takes the samples and announces changes
  *
@@ -16,6 +17,9 @@
 #include "wire/problem.h"
 
 struct node;
+struct peer_link;
+
+enum { HEALTH_CLOCK_SKEW_MS_MAX = 10000 }; /* Largest tolerated offset from a peer's clock. */
 
 /* Measures how long an activity has made no progress. */
 struct stall {
@@ -79,6 +83,8 @@ void health_check_scripts(struct node *n, struct problems *out);
 
 /* Returns how long a link can be silent before it is considered to have failed. */
 uint64_t health_link_timeout_us(const struct node *n);
+/* Returns true if either direction of the link has been silent for that long. */
+bool health_link_has_failed(const struct node *n, const struct peer_link *link);
 /* Updates the time for which each link has been silent, and sends a report to each peer. */
 void health_sample_links(struct node *n);
 /* Sends a report at once, so that a peer can check its clock before it becomes the leader. */
@@ -96,6 +102,9 @@ uint64_t health_majority_silence_us(struct node *n);
 void health_check_links(struct node *n, struct problems *out);
 void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);
+
+/* ---- clocks.c ---- */
+
 /* Derives majority_clock and clock_dispute from the last reports of the other voters. */
 void health_compare_clocks(struct node *n);
 /* Compares the clocks at once if this node has just been elected. */

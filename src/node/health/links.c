@@ -1,12 +1,11 @@
-/* Checks the links to the peers, and the quorum and clocks that they reveal. With every sample, a
- * node sends a report to each peer:
+/* Checks the links to the peers, and the quorum that they reveal. With every sample, a node sends a
+ * report to each peer:
  *
  *   notify  health [heard, disk_failing, commit_index, wall_ms]
  *
  * Any frame proves that the inbound direction works. The peer's heard flag proves the same for the
  * outbound direction. Raft alone cannot test the links between followers, which carry no messages
  * until an election needs them. */
-#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -17,9 +16,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
-/* Scripts check the clock once a second, so their work is delayed by at most 30 s. */
-enum { DISPUTE_US_MAX = 29000000 };
+enum { SILENT_SAMPLES_MAX = 8 };
 
 uint64_t health_link_timeout_us(const struct node *n)
 {
@@ -96,7 +93,7 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
     peer.clock_origin_ms = wall_ms - (int64_t)(node_now(n) / 1000);
     int64_t step_ms = peer.clock_origin_ms - link->health.clock_origin_ms;
     link->health = peer;
-    if (llabs(step_ms) > CLOCK_SKEW_MS_MAX) { /* Mere drift can wait for the next sample. */
+    if (llabs(step_ms) > HEALTH_CLOCK_SKEW_MS_MAX) { /* Mere drift can wait for the next sample. */
         health_compare_clocks(n);
     }
 }
@@ -159,8 +156,7 @@ static uint64_t get_silence_us(const struct peer_link *link)
     return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us);
 }
 
-/* Returns true if either direction of the link has been silent for too long. */
-static bool has_failed(const struct node *n, const struct peer_link *link)
+bool health_link_has_failed(const struct node *n, const struct peer_link *link)
 {
     return get_silence_us(link) >= health_link_timeout_us(n);
 }
@@ -171,7 +167,7 @@ static void check_link(struct node *n, const struct peer_link *link, struct prob
 {
     struct transport_error error;
     bool is_down = transport_find_error(n->ports.transport, link->id, &error);
-    if (!is_down && !has_failed(n, link)) {
+    if (!is_down && !health_link_has_failed(n, link)) {
         return;
     }
     const char *name = members_name(n, link->id);
@@ -180,13 +176,13 @@ static void check_link(struct node *n, const struct peer_link *link, struct prob
                      error.reason);
         return;
     }
-    bool is_silent = link->health.inbound_silence_us >= health_link_timeout_us(n);
-    const char *symptom =
-        is_silent ? "no messages arrive from it" : "it does not receive this node's messages";
+    bool is_inbound_silent = link->health.inbound_silence_us >= health_link_timeout_us(n);
+    const char *symptom = is_inbound_silent ? "no messages arrive from it"
+                                            : "it does not receive this node's messages";
     struct problem *problem =
         problems_add(out, PROBLEM_PEER_UNREACHABLE, name, "%s is unreachable: %s", name,
                      is_down ? error.reason : symptom);
-    if (!has_failed(n, link)) {
+    if (!health_link_has_failed(n, link)) {
         problem->severity = SEVERITY_WARNING;
     } else if (link->id == raft_leader(n->raft)) {
         problem->severity = SEVERITY_CRITICAL;
@@ -259,7 +255,7 @@ static struct voters count_voters(struct node *n, const struct membership *membe
             if (disk_full_locally(n) || health_is_disk_failing(n)) {
                 v.unwritable++;
             }
-        } else if (link != NULL && !has_failed(n, link)) {
+        } else if (link != NULL && !health_link_has_failed(n, link)) {
             v.reachable++;
             if (node_now(n) < link->full_until_us || link->health.disk_failing) {
                 v.unwritable++;
@@ -276,7 +272,7 @@ bool health_has_leader(struct node *n)
         return v.reachable > v.total / 2;
     }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
-    return raft_leader(n->raft) != 0 && link != NULL && !has_failed(n, link);
+    return raft_leader(n->raft) != 0 && link != NULL && !health_link_has_failed(n, link);
 }
 
 static int compare_durations(const void *left, const void *right)
@@ -322,147 +318,5 @@ void health_check_quorum(struct node *n, struct problems *out)
         problems_add(out, PROBLEM_WRITES_BLOCKED, "",
                      "writes are blocked: the disks of %u of %u voters are full or failing",
                      v.unwritable, v.total);
-    }
-}
-
-/* ---- clocks --------------------------------------------------------------------------------- */
-
-/* Clocks are compared by their origins: the wall-clock time minus the local monotonic time. See
- * base/majority_clock.h, which also defines a dispute. */
-
-static int compare_origins(const void *left, const void *right)
-{
-    const int64_t *a = left, *b = right;
-    return (*a > *b) - (*a < *b);
-}
-
-/* Returns the range of the sorted origins that belong to a majority of the voters. Several
- * overlapping majorities may agree. The result covers all of them. */
-static struct majority_clock find_majority(struct node *n, const int64_t *origins_ms, size_t count)
-{
-    struct majority_clock majority = {0};
-    unsigned voters = count_voters(n, members_current(n)).total;
-    /* Each window [first, last] has the size of the smallest majority. */
-    for (size_t first = 0, last = voters / 2; last < count; first++, last++) {
-        if (origins_ms[last] - origins_ms[first] > MAJORITY_CLOCK_TOLERANCE_MS) {
-            continue;
-        }
-        if (!majority.is_known) {
-            majority.is_known = true;
-            majority.earliest_ms = origins_ms[first];
-        }
-        majority.latest_ms = origins_ms[last];
-    }
-    return majority;
-}
-
-/* Returns the median of the sorted origins, which include the local one. If two are in the middle,
- * the leader's clock decides between them. */
-static int64_t find_median_origin_ms(struct node *n, const int64_t *origins_ms, size_t count,
-                                     int64_t own_ms)
-{
-    const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
-    const int64_t leader_ms =
-        leader != NULL && leader->health.has_report ? leader->health.clock_origin_ms : own_ms;
-    const int64_t lower_ms = origins_ms[(count - 1) / 2], upper_ms = origins_ms[count / 2];
-    return leader_ms <= lower_ms ? lower_ms : upper_ms;
-}
-
-/* After a power cut, a node can be elected before enough voters have returned to tell whose clock
- * is wrong. A dispute, once begun, ends only when a majority agrees or its time is up. */
-static void update_dispute(struct node *n, bool is_contradicted, bool has_majority)
-{
-    struct clock_dispute *dispute = &n->health.clock_dispute;
-    const uint64_t now_us = node_now(n);
-    if (!node_is_leader(n) || now_us >= n->health.dispute_limit_us) {
-        return;
-    }
-    if (node_is_clock_disputed(n) && has_majority) {
-        dispute->until_us = now_us;
-    } else if (!node_is_clock_disputed(n) && is_contradicted && !has_majority) {
-        if (dispute->until_us == 0) { /* This is the first dispute of the term. */
-            dispute->from_us = now_us;
-        }
-        dispute->until_us = n->health.dispute_limit_us;
-    } else {
-        return;
-    }
-    n->view_stale = true;
-    node_request_round(n);
-}
-
-void health_round(struct node *n)
-{
-    if (!node_is_leader(n) || n->health.led_term == raft_current_term(n->raft)) {
-        return;
-    }
-    n->health.led_term = raft_current_term(n->raft);
-    n->health.clock_dispute = (struct clock_dispute){0};
-    n->health.dispute_limit_us = node_now(n) + DISPUTE_US_MAX;
-    health_compare_clocks(n);
-}
-
-/* The last report of an unreachable voter still counts, so that a wrong clock does not become
- * acceptable when another node fails. */
-void health_compare_clocks(struct node *n)
-{
-    int64_t origins_ms[RAFT_MEMBERS_MAX + 1]; /* the other voters, and later this node */
-    size_t count = 0, connected = 0, contradicting = 0;
-    const int64_t own_ms = node_wall_ms(n) - (int64_t)(node_now(n) / 1000);
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        const struct peer_link *link = peers_find(n, members->at[i].id);
-        if (!members->at[i].voter || link == NULL || !link->health.has_report) {
-            continue;
-        }
-        const int64_t origin_ms = link->health.clock_origin_ms;
-        origins_ms[count++] = origin_ms;
-        if (!has_failed(n, link)) {
-            connected++;
-            if (llabs(origin_ms - own_ms) > MAJORITY_CLOCK_TOLERANCE_MS) {
-                contradicting++;
-            }
-        }
-    }
-    /* The local clock is judged against this majority, so it must not be a part of it. */
-    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
-    struct majority_clock majority = find_majority(n, origins_ms, count);
-
-    /* The median and the end of a dispute do take the local clock into account. */
-    origins_ms[count++] = own_ms;
-    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
-    if (count > 1) {
-        majority.has_median = true;
-        majority.median_ms = find_median_origin_ms(n, origins_ms, count, own_ms);
-    }
-    n->health.majority_clock = majority;
-    n->health.earliest_origin_ms = origins_ms[0];
-    const bool is_contradicted = connected > 0 && contradicting == connected;
-    update_dispute(n, is_contradicted, find_majority(n, origins_ms, count).is_known);
-}
-
-void health_check_clock(struct node *n, struct problems *out)
-{
-    if (node_is_clock_disputed(n)) {
-        problems_add(out, PROBLEM_LEADER_CLOCK_DISPUTED, "",
-                     "scheduled work is delayed: the connected voters contradict the leader's "
-                     "clock, and no majority agrees on the time");
-    }
-    unsigned peers = 0, skewed = 0;
-    double offset_ms = 0;
-    for (uint32_t i = 0; i < n->peers.links_count; i++) {
-        const struct peer_link *link = n->peers.links[i];
-        if (!link->health.has_report || has_failed(n, link)) {
-            continue;
-        }
-        peers++;
-        if (fabs(link->health.clock_offset_ms) > CLOCK_SKEW_MS_MAX) {
-            skewed++;
-            offset_ms = link->health.clock_offset_ms;
-        }
-    }
-    if (skewed > peers / 2) { /* If most peers differ, the local clock is the likely culprit. */
-        problems_add(out, PROBLEM_CLOCK_SKEW, "", "clock is %.0f s %s the other nodes",
-                     fabs(offset_ms) / 1000, offset_ms < 0 ? "ahead of" : "behind");
     }
 }
