@@ -1,26 +1,16 @@
-/* Translates node events into log lines, hook events and the view behind mk.raft.status(). Event
- * and field names are part of the Lua API.
+/* Translates node events into log lines and hook events. Event and field names are part of the
+ * Lua API.
  *
  * To post an event is to send it to the scripts only. To emit one is to pass it to the observer
  * (node_options.observer) as well. */
 #include <string.h>
 
-#include "base/min.h"
 #include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
-enum { CLUSTER_TIME_STALE_US = 1000000 };
-
-/* Causes the view to be published at the end of the round. */
-static void invalidate_view(struct node *n)
-{
-    n->view_stale = true;
-    node_request_round(n);
-}
-
-/* ---- Events for hooks ------------------------------------------------------------------------ */
+/* ---- Building and sending an event ----------------------------------------------------------- */
 
 /* Starts the fields of an event in the scratch buffer, which holds one event at a time. */
 static struct open_map fields_begin(struct node *n)
@@ -82,17 +72,10 @@ void hook_events_emit(struct node *n, const char *name, raft_term term, struct b
     emit_event(n, name, term, fields, "");
 }
 
-static void on_term_change(struct node *n, const struct raft_note *note)
-{
-    log_debug(n->ports.log, "term changed", log_u64("term", note->term),
-              log_u64("old_term", note->term_change.old_term));
-    struct open_map fields = fields_begin(n);
-    write_u64_field(fields.out, "old_term", note->term_change.old_term);
-    hook_events_emit(n, "term_change", note->term, fields_end(fields));
-}
+/* ---- Startup and shutdown -------------------------------------------------------------------- */
 
 /* Posts a step_down that the Raft core has not reported. The observer does not receive it. */
-static void post_demotion(struct node *n, const char *reason)
+static void post_step_down(struct node *n, const char *reason)
 {
     struct open_map fields = fields_begin(n);
     write_text_field(fields.out, "reason", reason);
@@ -106,7 +89,7 @@ void hook_events_stop(struct node *n)
     /* A leader without a successor keeps its role until the scripts have stopped, because they need
      * it to release their leases. The actual event would come too late for them. */
     if (node_is_leader(n)) {
-        post_demotion(n, "shutdown");
+        post_step_down(n, "shutdown");
     }
 }
 
@@ -138,7 +121,7 @@ void hook_events_start(struct node *n)
     if (n->scripts == NULL) {
         return;
     }
-    post_demotion(n, "start"); /* The previous process may have crashed as the leader. */
+    post_step_down(n, "start"); /* The previous process may have crashed as the leader. */
     const enum raft_role role = raft_role(n->raft);
     post_recovered(n, "role_change", encode_role_change(n, role, role, "start"));
     if (raft_current_term(n->raft) != 0) {
@@ -155,6 +138,17 @@ void hook_events_join(struct node *n)
     if (n->started && role != RAFT_LEARNER) {
         post_recovered(n, "role_change", encode_role_change(n, RAFT_LEARNER, role, "membership"));
     }
+}
+
+/* ---- Notes of the Raft core ------------------------------------------------------------------ */
+
+static void on_term_change(struct node *n, const struct raft_note *note)
+{
+    log_debug(n->ports.log, "term changed", log_u64("term", note->term),
+              log_u64("old_term", note->term_change.old_term));
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "old_term", note->term_change.old_term);
+    hook_events_emit(n, "term_change", note->term, fields_end(fields));
 }
 
 static const char *role_change_reason(const struct node *n, const struct raft_note *note)
@@ -209,6 +203,12 @@ static struct reachability count_reachable(struct node *n, raft_id leader)
     return (struct reachability){.reachable = reachable, .needed = voters / 2 + 1};
 }
 
+/* Returns true if this process has known a leader at any time since it started. */
+static bool has_seen_leader(const struct node *n)
+{
+    return n->hook_events.leaders_found > 0;
+}
+
 /* Announces quorum_lost or quorum_regained. Until this process has known a leader, it has had no
  * quorum that it could lose or regain, so the event then describes the state at startup. */
 static void announce_quorum(struct node *n, const char *name, struct reachability reachability,
@@ -217,7 +217,7 @@ static void announce_quorum(struct node *n, const char *name, struct reachabilit
     struct open_map fields = fields_begin(n);
     write_u64_field(fields.out, "reachable", reachability.reachable);
     write_u64_field(fields.out, "needed", reachability.needed);
-    if (n->hook_events.leaders_found == 0) {
+    if (!has_seen_leader(n)) {
         post_recovered(n, name, fields_end(fields));
     } else {
         hook_events_emit(n, name, term, fields_end(fields));
@@ -234,7 +234,7 @@ static void log_quorum_event(struct node *n, const char *name, struct reachabili
  * startup. */
 static void announce_quorum_regained(struct node *n, raft_id leader, raft_term term)
 {
-    if (n->hook_events.quorum_lost || n->hook_events.leaders_found == 0) {
+    if (n->hook_events.quorum_lost || !has_seen_leader(n)) {
         n->hook_events.quorum_lost = false;
         announce_quorum(n, "quorum_regained", count_reachable(n, leader), term);
     }
@@ -260,7 +260,7 @@ static void detect_quorum_loss(struct node *n, const struct raft_note *note)
     struct reachability reachability = count_reachable(n, 0);
     if (reachability.reachable < reachability.needed) {
         n->hook_events.quorum_lost = true;
-        if (n->hook_events.leaders_found == 0) {
+        if (!has_seen_leader(n)) {
             post_recovered(n, "leader_lost", encode_leader_lost(n, 0, "start"));
         } else {
             log_quorum_event(n, "quorum_lost", reachability);
@@ -382,7 +382,7 @@ static void on_quorum_change(struct node *n, const struct raft_note *note, const
 
 void hook_events_note(struct node *n, const struct raft_note *note)
 {
-    invalidate_view(n);
+    hook_events_invalidate_view(n);
     switch (note->type) {
     case RAFT_NOTE_TERM_CHANGE:
         on_term_change(n, note);
@@ -421,6 +421,8 @@ void hook_events_note(struct node *n, const struct raft_note *note)
         break;
     }
 }
+
+/* ---- Events of other subsystems -------------------------------------------------------------- */
 
 void hook_events_snapshot(struct node *n, const char *kind, const struct store_snapshot *s,
                           raft_id peer)
@@ -476,7 +478,7 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     if (!node_is_leader(n)) {
         return;
     }
-    invalidate_view(n);
+    hook_events_invalidate_view(n);
     struct open_map fields = fields_begin(n);
     write_u64_field(fields.out, "index", index);
     write_u64_field(fields.out, "token", index);
@@ -495,120 +497,5 @@ void hook_events_machine_changed(struct node *n, struct bytes machine)
         if (strcmp(info.name, AUTH_APPS_MACHINE) == 0) {
             script_host_deployments_changed(n->scripts);
         }
-    }
-}
-
-/* ---- Script view ----------------------------------------------------------------------------- */
-
-static enum script_role script_role(enum raft_role role)
-{
-    switch (role) {
-    case RAFT_FOLLOWER:
-        return SCRIPT_FOLLOWER;
-    case RAFT_PRE_CANDIDATE:
-        return SCRIPT_PRE_CANDIDATE;
-    case RAFT_CANDIDATE:
-        return SCRIPT_CANDIDATE;
-    case RAFT_LEADER:
-        return SCRIPT_LEADER;
-    case RAFT_LEARNER:
-        break;
-    }
-    return SCRIPT_LEARNER;
-}
-
-static void fill_view_peers(struct node *n, struct script_view *view,
-                            const struct raft_status *status)
-{
-    const struct membership *members = members_current(n);
-    view->peers_count = 0;
-    uint32_t voters = 0;
-    for (uint32_t i = 0; i < members->count && i < SCRIPT_PEERS_MAX; i++) {
-        const struct membership_member *m = &members->at[i];
-        struct script_peer *peer = &view->peers[view->peers_count++];
-        const struct peer_link *link = peers_find(n, m->id);
-        text_copy(peer->id, sizeof peer->id, m->name);
-        text_copy(peer->addr, sizeof peer->addr, m->address);
-        text_copy(peer->http, sizeof peer->http, peers_http_address(n, m->id));
-        peer->voter = m->voter;
-        peer->online =
-            m->id == n->id || (link != NULL && link->up && !peers_has_withdrawn(n, m->id));
-        peer->reachable = presence_is_online(n, m->id);
-        peer->match = m->id == n->id ? status->durable_index : 0;
-        peer->rtt_us = 0;
-        for (uint32_t j = 0; j < status->peers_count; j++) {
-            if (status->peers[j].id == m->id) {
-                peer->match = status->peers[j].match;
-                peer->rtt_us = status->peers[j].round_trip_us;
-            }
-        }
-        voters += m->voter;
-    }
-    view->quorum = voters / 2 + 1;
-}
-
-/* Returns the value of script_view.aging_index. n->status must be current. */
-static raft_index find_aging_index(const struct node *n)
-{
-    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
-        return 0;
-    }
-    /* The core compacts or replaces its log before the node's own indexes follow. */
-    const raft_index base = n->status.snapshot.index;
-    const raft_index last = max_u64(base, min_u64(n->apply.last_applied, n->status.last.index));
-    return raft_log_fit(n->raft, base, last, n->options.snapshot.hold_bytes / 2);
-}
-
-void hook_events_publish_view(struct node *n)
-{
-    if (n->scripts == NULL) {
-        return;
-    }
-    raft_status(n->raft, &n->status);
-    const struct raft_status *status = &n->status;
-    n->hook_events.lease_until_us = status->lease_until_us;
-    struct script_view *view = &n->hook_events.view;
-    view->role = script_role(status->role);
-    view->term = status->durable_term;
-    text_copy(view->leader_id, sizeof view->leader_id, members_name(n, status->leader));
-    text_copy(view->leader_addr, sizeof view->leader_addr, members_address(n, status->leader));
-    view->commit_index = status->commit_index;
-    view->last_applied = n->apply.last_applied;
-    view->last_index = status->last.index;
-    view->start_index = n->catch_up.start_index;
-    view->aging_index = find_aging_index(n);
-    view->is_catching_up = !node_has_caught_up(n);
-    view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
-    view->leader_ready =
-        node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft) && !n->failed;
-    view->token = view->leader_ready ? n->hook_events.ready_index : 0;
-    view->lease_until_us = status->lease_until_us;
-    view->cluster_time_at_us = node_now(n);
-    view->cluster_time_us = raft_cluster_time_us(n->raft, view->cluster_time_at_us);
-    view->majority_clock = n->health.majority_clock;
-    view->clock_dispute = n->health.clock_dispute;
-    fill_view_peers(n, view, status);
-    script_host_set_view(n->scripts, view);
-}
-
-void hook_events_end_turn(struct node *n, uint64_t now_us)
-{
-    if (n->scripts == NULL) {
-        return;
-    }
-    /* The view holds one reading of the cluster time, which must not get too old. */
-    if (raft_cluster_time_us(n->raft, now_us) >
-        n->hook_events.view.cluster_time_us + CLUSTER_TIME_STALE_US) {
-        invalidate_view(n);
-    }
-    if (!node_is_leader(n)) {
-        return;
-    }
-    /* Scripts must learn of a shorter lease at once. Every acknowledgment extends the lease
-     * slightly, so small extensions are ignored. */
-    uint64_t until_us = raft_lease_until(n->raft);
-    if (until_us < n->hook_events.lease_until_us ||
-        until_us > n->hook_events.lease_until_us + n->options.raft.heartbeat_us / 8) {
-        invalidate_view(n);
     }
 }

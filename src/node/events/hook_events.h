@@ -12,7 +12,6 @@ struct node;
 
 struct hook_events {
     uint64_t seq;            /* Sequence number of the last event. */
-    uint64_t lease_until_us; /* Last value published to scripts. */
     raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
     raft_index ready_index;  /* Index of that no-op, which is the fencing token. */
     raft_term leader_term;   /* Term of the last leader_elected event. */
@@ -43,10 +42,6 @@ void hook_events_snapshot(struct node *n, const char *kind, const struct store_s
                           raft_id peer);
 /* Emits a presence event. first is true if the member's status was previously unknown. */
 void hook_events_presence(struct node *n, raft_id member, bool online, int64_t seen_ms, bool first);
-/* Publishes the current view to scripts. */
-void hook_events_publish_view(struct node *n);
-/* Marks the view as stale if the lease or cluster time has changed significantly. */
-void hook_events_end_turn(struct node *n, uint64_t now_us);
 /* Logs and emits a membership event, such as member_added, for the entry at index. */
 void hook_events_member(struct node *n, const char *event, const struct membership_member *m,
                         raft_index index);
@@ -54,5 +49,14 @@ void hook_events_member(struct node *n, const char *event, const struct membersh
 /* Notifies the app manager if the changed state machine is mk.apps. An empty name means that the
  * entire state may have changed. */
 void hook_events_machine_changed(struct node *n, struct bytes machine);
+
+/* ---- hook_events_view.c ---- */
+
+/* Causes the view to be published at the end of the round. */
+void hook_events_invalidate_view(struct node *n);
+/* Publishes the current view to scripts. */
+void hook_events_publish_view(struct node *n);
+/* Marks the view as stale if the lease or cluster time has changed significantly. */
+void hook_events_end_turn(struct node *n, uint64_t now_us);
 
 #endif
