@@ -22,41 +22,52 @@
 
 /* ---- the turn ------------------------------------------------------------------------------- */
 
-/* Adds this step's entries, which have the indexes [lo, hi), to the log cache. They come from a
- * proposal or a received append, or are a new leader's no-op. */
-static void add_to_log(struct node *n, const struct raft_event *event, raft_index lo, raft_index hi)
+static void add_received_to_log(struct node *n, const struct raft_append *append, raft_index lo,
+                                raft_index hi)
 {
-    if (event->type == RAFT_EVENT_RECEIVE && event->receive.message->type == RAFT_MESSAGE_APPEND) {
-        const struct raft_append *append = &event->receive.message->append;
-        for (raft_index i = lo; i < hi; i++) {
-            /* The message starts after prev, possibly with entries that the log already has. */
-            uint32_t at = (uint32_t)(i - append->prev.index - 1);
-            struct slice body = raft_decoded_body(&n->decoded, at);
-            log_cache_add_take(&n->log, append->entries[at].term, body);
-            if (append->entries[at].is_config) {
-                members_append_received(n, i, slice_bytes(body));
-            }
-            skip_appended(n, i, slice_bytes(body));
+    for (raft_index i = lo; i < hi; i++) {
+        /* The message starts after prev, possibly with entries that the log already has. */
+        uint32_t at = (uint32_t)(i - append->prev.index - 1);
+        struct slice body = raft_decoded_body(&n->decoded, at);
+        log_cache_add_take(&n->log, append->entries[at].term, body);
+        if (append->entries[at].is_config) {
+            members_append_received(n, i, slice_bytes(body));
         }
-        return;
+        skip_appended(n, i, slice_bytes(body));
     }
-    raft_term term = raft_current_term(n->raft);
-    if (event->type == RAFT_EVENT_PROPOSE) {
-        batch_append_to_log(n, term, lo, hi);
-        for (raft_index i = lo; i < hi; i++) {
-            skip_appended(n, i, slice_bytes(log_cache_at(&n->log, i)->body));
-        }
-        return;
+}
+
+static void add_proposed_to_log(struct node *n, raft_index lo, raft_index hi)
+{
+    batch_append_to_log(n, raft_current_term(n->raft), lo, hi);
+    for (raft_index i = lo; i < hi; i++) {
+        skip_appended(n, i, slice_bytes(log_cache_at(&n->log, i)->body));
     }
-    ASSERT(hi == lo + 1);
+}
+
+static void add_noop_to_log(struct node *n, const struct raft_event *event)
+{
     struct entry noop = {.kind = ENTRY_NOOP};
     /* Use the time of the event, not the clock, so that the entry's cluster time does not exceed
      * that of the messages of this step. */
     node_stamp_entry(n, event->now_us, &noop);
     struct buffer body = {0};
     entry_encode(&noop, &body);
-    log_cache_add_take(&n->log, term, slice_copy(buffer_bytes(&body)));
+    log_cache_add_take(&n->log, raft_current_term(n->raft), slice_copy(buffer_bytes(&body)));
     buffer_close(&body);
+}
+
+/* Adds this step's entries, which have the indexes [lo, hi), to the log cache. */
+static void add_to_log(struct node *n, const struct raft_event *event, raft_index lo, raft_index hi)
+{
+    if (event->type == RAFT_EVENT_RECEIVE && event->receive.message->type == RAFT_MESSAGE_APPEND) {
+        add_received_to_log(n, &event->receive.message->append, lo, hi);
+    } else if (event->type == RAFT_EVENT_PROPOSE) {
+        add_proposed_to_log(n, lo, hi);
+    } else { /* This node has just become the leader. */
+        ASSERT(hi == lo + 1);
+        add_noop_to_log(n, event);
+    }
 }
 
 /* Applies the truncation and the new entries of this step to the log cache, and starts the write
@@ -299,116 +310,6 @@ void node_link_down(struct node *n, raft_id peer)
     node_request_round(n);
 }
 
-/* ---- handshakes ------------------------------------------------------------------------------ */
-
-void node_on_rejected(struct node *n, enum err verdict)
-{
-    if (verdict == ERR_CONFLICT) { /* Another process runs with the identity of this node. */
-        quarantine_record_duplicate(n);
-    }
-    if (verdict == ERR_CORRUPT) { /* This node's log is outdated; see has_lost_entries(). */
-        n->rollback.rejected = true;
-        quarantine_review(n);
-    }
-    /* A peer reports NOT_FOUND only for a committed removal. IDs are never reused, so it is
-     * final. */
-    if (verdict == ERR_NOT_FOUND && !n->is_removed) {
-        n->is_removed = true;
-        log_error(n->ports.log,
-                  "this node was removed from the cluster; to rejoin, use an empty data directory "
-                  "and a new invitation (moonkeeper invite)",
-                  log_text("err", err_name(verdict)));
-        change_on_removed(n);
-        n->ports.removed(n->ports.ctx);
-    }
-}
-
-/* Detects a peer that restarted from an outdated copy of its data directory. Only new incarnations
- * are checked, because a running process may have acknowledged entries after sending its
- * handshake. */
-static bool has_lost_entries(struct node *n, const struct node_peer *peer)
-{
-    static const uint8_t none[32]; /* No Raft message has been received from the peer yet. */
-    const struct peer_link *link = peers_find(n, peer->id);
-    /* Only the leader knows what a peer has acknowledged. */
-    if (!node_is_leader(n) || link == NULL) {
-        return false;
-    }
-    bool has_restarted = memcmp(link->incarnation, none, sizeof none) != 0 &&
-                         memcmp(link->incarnation, peer->incarnation, sizeof none) != 0;
-    /* Index 0 means that the position is unknown. If the log ends in a later term, a newer leader
-     * may have truncated it. */
-    if (!has_restarted || peer->last.index == 0 || peer->last.term > raft_current_term(n->raft)) {
-        return false;
-    }
-    struct raft_status status;
-    raft_status(n->raft, &status);
-    for (uint32_t i = 0; i < status.peers_count; i++) {
-        if (status.peers[i].id == peer->id) {
-            return peer->last.index < status.peers[i].match;
-        }
-    }
-    return false;
-}
-
-struct node_peer node_identity(const struct node *n)
-{
-    return (struct node_peer){.id = n->id,
-                              .name = n->name,
-                              .cluster_id = n->cluster_id,
-                              .bootstrap_hash = n->bootstrap.bootstrap_hash,
-                              .last = node_last_pos(n),
-                              .key = n->options.key};
-}
-
-enum err node_check_peer(struct node *n, const struct node_peer *peer, struct errmsg *errmsg)
-{
-    if (n->cluster_id == 0) {
-        bootstrap_on_peer_attempt(n, peer);
-        return err_format(errmsg, ERR_NO_CLUSTER,
-                          "%s has a new data directory and has not joined a cluster yet", n->name);
-    }
-    if (peer->cluster_id == 0) {
-        return err_format(errmsg, ERR_EXISTS,
-                          "%s has a new data directory, but cluster \"%s\" already exists; run "
-                          "moonkeeper members add, or members replace for a former member",
-                          peer->name, n->cluster);
-    }
-    if (peer->cluster_id != n->cluster_id) {
-        return err_format(
-            errmsg, ERR_WRONG_CLUSTER,
-            "%s and %s belong to separately bootstrapped clusters; check their data directories",
-            peer->name, n->name);
-    }
-    if (roster_was_removed(n, peer->id)) {
-        return err_format(errmsg, ERR_NOT_FOUND, "node \"%s\" was removed from cluster \"%s\"",
-                          peer->name, n->cluster);
-    }
-    /* Without TLS an unknown ID is accepted: it may be in a later configuration (thesis §4.1). */
-    const struct membership_member *member = roster_find(n, peer->id);
-    if (member == NULL && n->options.key != NULL) {
-        return err_format(errmsg, ERR_WRONG_NODE, "%s does not recognize the key of node \"%s\"",
-                          n->name, peer->name);
-    }
-    if (member != NULL && !membership_has_key(member, peer->key)) {
-        return err_format(
-            errmsg, ERR_WRONG_NODE,
-            "node \"%s\" presented the wrong key: its key.pem changed or it is being impersonated; "
-            "restore key.pem, or move its data directory aside and run: moonkeeper members replace "
-            "%s",
-            peer->name, peer->name);
-    }
-    if (has_lost_entries(n, peer)) {
-        return err_format(
-            errmsg, ERR_CORRUPT,
-            "cannot accept %s: its data directory is an older copy that lacks acknowledged "
-            "entries. Restore the latest copy, or run moonkeeper transfer so that it can catch up "
-            "from a new leader",
-            peer->name);
-    }
-    return ERR_OK;
-}
-
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
 /* Subsystem timers, in the order in which they run. A tick function is called whenever any timer
@@ -486,7 +387,7 @@ static void check_leader_change(struct node *n)
     reconcile_schedule(n);
 }
 
-static void flush(struct node *n)
+static void flush_output(struct node *n)
 {
     if (n->ports.flush != NULL) {
         n->ports.flush(n->ports.ctx);
@@ -507,7 +408,7 @@ static void submit_requests(struct node *n)
     change_round(n);
     roster_round(n); /* Examines the log, to which the previous calls may have appended. */
     reads_round(n);
-    flush(n);
+    flush_output(n);
     store_cork(n->store, false);
 }
 
@@ -564,7 +465,7 @@ void node_round_end(struct node *n)
     bool more = advance_state(n);
     more |= reads_serve(n); /* Includes the reads that waited for the entries just applied. */
     node_flush_replies(n);
-    flush(n); /* Send replies before doing background work. */
+    flush_output(n); /* Send replies before doing background work. */
     more |= run_background_work(n);
     /* A shutdown waits for pending requests, which this round may have completed. */
     shutdown_advance(n);
