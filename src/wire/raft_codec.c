@@ -6,7 +6,8 @@
  * 2. raft_message_decode() reads them in the same order, with read_common() and read_fields(). A
  *    malformed message is an error, and never fails an assertion.
  *
- * node/core/peers.c calls the encoder, and node_receive() in node/node.c leads to the decoder. */
+ * node/core/peers_send.c calls the encoder, and node_receive() in node/node.c leads to the
+ * decoder. */
 #include "wire/raft_codec.h"
 
 #include <stdlib.h>

@@ -18,7 +18,7 @@ struct node;
 
 /* Append waiting for its entries to be read from disk. */
 struct held_append {
-    STAILQ_ENTRY(held_append) link;
+    STAILQ_ENTRY(held_append) queue_link;
     struct raft_message message;
 };
 
@@ -63,6 +63,8 @@ struct peers {
 
 void peers_init(struct peers *s);
 void peers_close(struct node *n);
+/* Discards the appends that wait for a disk read. */
+void peers_drop_held(struct peer_link *link);
 /* Sends a message of the core. Like any frame, it may be dropped. */
 void peers_send(struct node *n, const struct raft_message *m);
 void peers_send_frame(struct node *n, raft_id to, struct bytes frame);
