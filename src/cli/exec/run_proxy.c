@@ -13,6 +13,8 @@
 
 #include "base/alloc.h"
 #include "cli/client/retry.h"
+#include "cli/exec/probe.h"
+#include "cli/exec/upstream.h"
 #include "net/peer_user.h"
 #include "net/socket.h"
 #include "net/stream.h"
@@ -26,31 +28,11 @@ enum {
     PAIRS_MAX = 512,
     BUFFERED_MAX = 256 * 1024, /* buffered bytes per direction before reading pauses */
     READ_BYTES = 32 * 1024,
-    CONNECT_US = 1000000,
-    PROBE_INTERVAL_US = 400000,   /* health check interval */
-    PROBE_TIMEOUT_US = 1000000,   /* health check timeout */
-    UNREADY_TIMEOUT_US = 1500000, /* time after which an unready node is avoided */
-    TCP_TIMEOUT_S = 8,            /* TCP timeout for an unreachable host */
     TICK_MS = 200,
     RETRY_BYTES_MAX = 64 * 1024, /* maximum size of a retryable request */
 };
 
 #define UNKNOWN_USER ((uid_t)-1)
-
-/* A member's HTTP endpoint. */
-struct target {
-    char address[ADDRESS_TEXT_MAX];
-    char key[TLS_HASH_TEXT_MAX]; /* "" without TLS */
-};
-
-/* A connection to a node. */
-struct upstream {
-    struct stream stream; /* The descriptor is -1 while there is no connection. */
-    struct target to;
-    struct address_list addresses; /* resolved addresses of `to` */
-    enum { CONNECTING, HANDSHAKE, OPEN } state;
-    uint64_t deadline_us; /* connect deadline */
-};
 
 /* A client connection and its upstream connection. */
 struct pair {
@@ -59,26 +41,16 @@ struct pair {
     uid_t user;         /* user ID of the client, or UNKNOWN_USER */
     uint64_t active_us; /* time of the client's last input, or 0 if it has sent nothing */
     struct upstream upstream;
-    unsigned attempts; /* position of the next node to try; see choose_node() */
+    unsigned next_choice; /* position of the next node to try; see choose_node() */
     enum http_protocol protocol;
-    struct buffer first; /* input received before the protocol is detected */
+    struct buffer undetected; /* input received before the protocol is detected */
     struct http_framing framing;
     struct buffer to_node, to_client; /* data that has not been sent yet */
     struct buffer request;            /* copy of the latest request so far, for fail_over() */
     bool replied;                     /* the response has started */
-    unsigned repeats;                 /* number of times that the latest request has failed over */
+    unsigned failovers;               /* number of times that the latest request has failed over */
     bool rejected;                    /* the node returned 503 */
-    bool ended;                       /* upstream EOF; close after flushing to_client */
-};
-
-/* Health check state. Each node is probed on a dedicated connection, because a hung process still
- * accepts TCP connections. */
-struct node {
-    struct upstream upstream;
-    uint64_t next_us;    /* next probe time */
-    uint64_t probed_us;  /* time of the oldest unanswered probe, or 0 */
-    uint64_t unready_us; /* time at which the node began reporting that it is not ready, or 0 */
-    bool probe_sent;     /* a probe is pending on this connection */
+    bool has_node_closed;             /* the pair closes once to_client is sent */
 };
 
 struct run_proxy {
@@ -89,7 +61,7 @@ struct run_proxy {
     bool has_thread;
     LIST_HEAD(, pair) pairs;
     unsigned pairs_count;
-    struct node nodes[RAFT_MEMBERS_MAX];
+    struct probe nodes[RAFT_MEMBERS_MAX];
     unsigned nodes_count;
     unsigned preferred; /* index of the node to try first */
     uint64_t now_us;    /* start of the last poll; earlier events have been handled */
@@ -100,102 +72,6 @@ struct run_proxy {
     bool have_targets_changed;
     bool stopping;
 };
-
-/* ---- upstream connections -------------------------------------------------------------------- */
-
-static void close_upstream(struct upstream *upstream)
-{
-    stream_close(&upstream->stream);
-    upstream->stream = (struct stream){.fd = -1};
-}
-
-/* Drops the connection, and starts one to the target's next address. Returns false if none is
- * left. */
-static bool connect_next(struct upstream *upstream)
-{
-    close_upstream(upstream);
-    upstream->stream.fd = socket_connect_next(&upstream->addresses);
-    upstream->state = CONNECTING;
-    upstream->deadline_us = retry_now_us() + CONNECT_US;
-    return upstream->stream.fd >= 0;
-}
-
-/* Resolves the target and starts connecting. Returns false if no connection could be started. */
-static bool dial(struct upstream *upstream, const struct target *to)
-{
-    struct address address;
-    if (address_parse(to->address, 0, &address, NULL) != ERR_OK ||
-        address_resolve(&address, &upstream->addresses, NULL) != ERR_OK) {
-        upstream->addresses = (struct address_list){0};
-    }
-    upstream->to = *to;
-    return connect_next(upstream);
-}
-
-static bool has_expected_key(const struct upstream *upstream)
-{
-    uint8_t hash[TLS_HASH_BYTES];
-    char text[TLS_HASH_TEXT_MAX];
-    return tls_stream_key(upstream->stream.tls, hash) &&
-           strcmp(tls_hash_text(hash, text), upstream->to.key) == 0;
-}
-
-/* Handles a poll event on a connection that is not open yet. Errors: BUSY while the TLS handshake
- * is in progress, DENIED if the node has the wrong key, or the failure of the connection. */
-static enum err run_handshake(const struct run_proxy *proxy, struct upstream *upstream)
-{
-    if (upstream->state == CONNECTING) {
-        if (socket_connect_result(upstream->stream.fd) != 0) {
-            return ERR_UNREACHABLE;
-        }
-        socket_set_no_delay(upstream->stream.fd);
-        socket_set_keepalive(upstream->stream.fd, TCP_TIMEOUT_S);
-        socket_set_user_timeout(upstream->stream.fd, TCP_TIMEOUT_S * 1000);
-        if (upstream->to.key[0] == 0) {
-            return ERR_OK;
-        }
-        upstream->stream.tls = tls_stream_new(proxy->tls, upstream->stream.fd, TLS_ROLE_CLIENT);
-        upstream->state = HANDSHAKE;
-    }
-    enum err e = tls_stream_handshake(upstream->stream.tls, NULL);
-    if (e == ERR_OK && !has_expected_key(upstream)) {
-        return ERR_DENIED;
-    }
-    return e;
-}
-
-/* Advances the connect and handshake, and moves on to the target's next address after a failure or
- * a timeout. has_events says whether poll() has reported the socket. Returns ERR_BUSY while in
- * progress. */
-static enum err continue_connect(const struct run_proxy *proxy, struct upstream *upstream,
-                                 bool has_events)
-{
-    enum err e = has_events ? run_handshake(proxy, upstream) : ERR_BUSY;
-    if (e == ERR_OK) {
-        upstream->state = OPEN;
-        return ERR_OK;
-    }
-    if (e == ERR_BUSY) {
-        if (retry_now_us() < upstream->deadline_us) {
-            return ERR_BUSY;
-        }
-        e = ERR_TIMEOUT;
-    }
-    return connect_next(upstream) ? ERR_BUSY : e;
-}
-
-static short upstream_events(const struct upstream *upstream)
-{
-    if (upstream->state == CONNECTING) {
-        return POLLOUT;
-    }
-    return stream_wants_write(&upstream->stream) ? POLLIN | POLLOUT : POLLIN;
-}
-
-static bool is_eof_or_error(ssize_t got)
-{
-    return got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR);
-}
 
 /* ---- node selection -------------------------------------------------------------------------- */
 
@@ -217,7 +93,7 @@ static unsigned find_node(const struct run_proxy *proxy, const struct target *t)
 /* Adopts a new list of targets. A node that remains keeps its connection and its health. */
 static void update_nodes(struct run_proxy *proxy)
 {
-    struct node nodes[RAFT_MEMBERS_MAX];
+    struct probe nodes[RAFT_MEMBERS_MAX];
     pthread_mutex_lock(&proxy->lock);
     if (!proxy->have_targets_changed) {
         pthread_mutex_unlock(&proxy->lock);
@@ -227,7 +103,7 @@ static void update_nodes(struct run_proxy *proxy)
     const unsigned count = proxy->targets_count;
     for (unsigned i = 0; i < count; i++) {
         unsigned known = find_node(proxy, &proxy->targets[i]);
-        nodes[i] = (struct node){.upstream = {.stream.fd = -1, .to = proxy->targets[i]}};
+        nodes[i] = (struct probe){.upstream = {.stream.fd = -1, .to = proxy->targets[i]}};
         if (known < proxy->nodes_count) {
             nodes[i] = proxy->nodes[known];
             /* The stream has moved to the new entry, and must not be closed below. */
@@ -236,111 +112,26 @@ static void update_nodes(struct run_proxy *proxy)
     }
     pthread_mutex_unlock(&proxy->lock);
     for (unsigned i = 0; i < proxy->nodes_count; i++) {
-        close_upstream(&proxy->nodes[i].upstream);
+        upstream_close(&proxy->nodes[i].upstream);
     }
     memcpy(proxy->nodes, nodes, count * sizeof *nodes);
     proxy->nodes_count = count;
 }
 
-static bool starts_with(struct bytes data, const char *text)
-{
-    return data.size >= strlen(text) && memcmp(data.data, text, strlen(text)) == 0;
-}
-
-/* Detects the 503 response of a partitioned or starting node. */
-static bool is_unavailable_response(struct bytes data)
-{
-    return starts_with(data, "HTTP/1.1 503");
-}
-
-static void record_readiness(const struct run_proxy *proxy, struct node *n, struct bytes reply)
-{
-    if (starts_with(reply, "HTTP/1.1 200")) {
-        n->unready_us = 0;
-    } else if (is_unavailable_response(reply) && n->unready_us == 0) {
-        n->unready_us = proxy->now_us;
-    }
-}
-
-static void read_probe_reply(const struct run_proxy *proxy, struct node *n)
-{
-    uint8_t reply[READ_BYTES];
-    ssize_t got = stream_read_some(&n->upstream.stream, reply, sizeof reply);
-    if (got > 0) {
-        record_readiness(proxy, n, bytes_of(reply, (size_t)got));
-        n->probed_us = 0;
-        n->probe_sent = false;
-    } else if (is_eof_or_error(got)) {
-        close_upstream(&n->upstream);
-    }
-}
-
-/* Advances the health check of a node: connects if necessary, reads a reply, and sends a probe if
- * one is due. A probe counts as unanswered from the time at which it is due, so a node that cannot
- * be reached becomes hung too. */
-static void probe_node(const struct run_proxy *proxy, struct node *n, bool has_events)
-{
-    static const char request[] = "GET /readyz HTTP/1.1\r\nHost: node\r\n\r\n";
-    struct upstream *upstream = &n->upstream;
-    bool is_due = proxy->now_us >= n->next_us;
-    if (is_due) {
-        n->next_us = proxy->now_us + PROBE_INTERVAL_US;
-        if (n->probed_us == 0) {
-            n->probed_us = proxy->now_us;
-        }
-    }
-    if (upstream->stream.fd < 0) {
-        n->probe_sent = false;
-        if (!is_due || !dial(upstream, &upstream->to)) {
-            return;
-        }
-    }
-    if (upstream->state != OPEN) {
-        enum err e = continue_connect(proxy, upstream, has_events);
-        if (e != ERR_OK && e != ERR_BUSY) {
-            close_upstream(upstream);
-        }
-    } else if (has_events) {
-        read_probe_reply(proxy, n);
-    }
-    const bool is_open = upstream->stream.fd >= 0 && upstream->state == OPEN;
-    const bool has_unsent_probe = n->probed_us != 0 && !n->probe_sent;
-    if (is_open && has_unsent_probe) {
-        n->probe_sent = stream_write_some(&upstream->stream, request, sizeof request - 1) > 0;
-    }
-}
-
-static bool is_hung(const struct run_proxy *proxy, const struct node *n)
-{
-    return n->probed_us != 0 && proxy->now_us > n->probed_us + PROBE_TIMEOUT_US;
-}
-
-/* In order of preference. */
-enum node_health { NODE_READY, NODE_UNREADY, NODE_HUNG };
-
-static enum node_health health_of(const struct run_proxy *proxy, const struct node *n)
-{
-    if (is_hung(proxy, n)) {
-        return NODE_HUNG;
-    }
-    bool is_unready = n->unready_us != 0 && proxy->now_us > n->unready_us + UNREADY_TIMEOUT_US;
-    return is_unready ? NODE_UNREADY : NODE_READY;
-}
-
-/* Returns the node for the given attempt, or NULL if all nodes have been tried. Healthy nodes are
- * tried first. */
-static const struct node *choose_node(const struct run_proxy *proxy, unsigned attempt)
+/* Returns the node at this position in the order of preference, or NULL if there are too few.
+ * Nodes are ordered by health, and then in rotation from proxy->preferred. */
+static const struct probe *choose_node(const struct run_proxy *proxy, unsigned position)
 {
     for (enum node_health health = NODE_READY; health <= NODE_HUNG; health++) {
         for (unsigned i = 0; i < proxy->nodes_count; i++) {
-            const struct node *n = &proxy->nodes[(proxy->preferred + i) % proxy->nodes_count];
-            if (health_of(proxy, n) != health) {
+            const struct probe *n = &proxy->nodes[(proxy->preferred + i) % proxy->nodes_count];
+            if (probe_health(n, proxy->now_us) != health) {
                 continue;
             }
-            if (attempt == 0) {
+            if (position == 0) {
                 return n;
             }
-            attempt--;
+            position--;
         }
     }
     return NULL;
@@ -351,8 +142,8 @@ static const struct node *choose_node(const struct run_proxy *proxy, unsigned at
 static void close_pair(struct run_proxy *proxy, struct pair *p)
 {
     close(p->client);
-    close_upstream(&p->upstream);
-    buffer_close(&p->first);
+    upstream_close(&p->upstream);
+    buffer_close(&p->undetected);
     buffer_close(&p->to_node);
     buffer_close(&p->to_client);
     buffer_close(&p->request);
@@ -364,21 +155,21 @@ static void close_pair(struct run_proxy *proxy, struct pair *p)
 /* Starts connecting to the next node. Returns false if all were tried. */
 static bool dial_next(struct run_proxy *proxy, struct pair *p)
 {
-    const struct node *n;
+    const struct probe *n;
     do {
-        n = choose_node(proxy, p->attempts++);
-    } while (n != NULL && !dial(&p->upstream, &n->upstream.to));
+        n = choose_node(proxy, p->next_choice++);
+    } while (n != NULL && !upstream_dial(&p->upstream, &n->upstream.to));
     return n != NULL;
 }
 
 /* Returns false if no node is reachable. */
 static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool has_events)
 {
-    enum err e = continue_connect(proxy, &p->upstream, has_events);
+    enum err e = upstream_continue_connect(proxy->tls, &p->upstream, has_events);
     if (e == ERR_OK) {
         /* Prefer this node for other connections too. */
         proxy->preferred = find_node(proxy, &p->upstream.to);
-        p->attempts = 0;
+        p->next_choice = 0;
     }
     if (e == ERR_OK || e == ERR_BUSY) {
         return true;
@@ -404,23 +195,27 @@ static bool is_idempotent(struct bytes request)
     return size > 4 && memcmp(request.data, "GET ", 4) == 0;
 }
 
-/* Resends the latest request to another node if no response has started. Returns false if the
- * client must retry. */
-static bool fail_over(struct run_proxy *proxy, struct pair *p)
+static bool can_fail_over(const struct run_proxy *proxy, const struct pair *p)
 {
     if (p->protocol == HTTP_PROTOCOL_2 || p->replied) {
         return false;
     }
-    const bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
+    const bool may_resend = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
     const bool is_copy_complete = p->request.size <= RETRY_BYTES_MAX; /* See queue_upstream(). */
-    if (!may_repeat || !is_copy_complete || p->repeats == proxy->nodes_count) {
+    return may_resend && is_copy_complete && p->failovers != proxy->nodes_count;
+}
+
+/* Resends the latest request to another node. Returns false if the client must retry. */
+static bool fail_over(struct run_proxy *proxy, struct pair *p)
+{
+    if (!can_fail_over(proxy, p)) {
         return false;
     }
-    p->repeats++;
+    p->failovers++;
     buffer_clear(&p->to_node);
     buffer_add_bytes(&p->to_node, buffer_bytes(&p->request));
-    p->ended = false;
-    p->attempts = 0;
+    p->has_node_closed = false;
+    p->next_choice = 0;
     return dial_next(proxy, p);
 }
 
@@ -428,15 +223,15 @@ static bool fail_over(struct run_proxy *proxy, struct pair *p)
 static bool should_fail_over(const struct run_proxy *proxy, const struct pair *p)
 {
     unsigned i = find_node(proxy, &p->upstream.to);
-    const struct node *best = choose_node(proxy, 0);
-    if (i == proxy->nodes_count || is_hung(proxy, best)) {
+    const struct probe *best = choose_node(proxy, 0);
+    if (i == proxy->nodes_count || probe_health(best, proxy->now_us) == NODE_HUNG) {
         return false;
     }
     /* Errors inside HTTP/2 are not visible here, so an HTTP/2 connection is closed if its node is
      * not ready and another node is. */
-    enum node_health health = health_of(proxy, &proxy->nodes[i]);
-    return health == NODE_HUNG ||
-           (health == NODE_UNREADY && p->protocol == HTTP_PROTOCOL_2 && best->unready_us == 0);
+    enum node_health health = probe_health(&proxy->nodes[i], proxy->now_us);
+    return health == NODE_HUNG || (health == NODE_UNREADY && p->protocol == HTTP_PROTOCOL_2 &&
+                                   best->unready_since_us == 0);
 }
 
 /* ---- forwarding ------------------------------------------------------------------------------ */
@@ -450,23 +245,30 @@ static void queue_upstream(struct pair *p, struct bytes data)
     }
 }
 
+/* Reconnects, skipping the current node if it is the first choice.
+ * Returns false if no node is available. */
+static bool leave_node(struct run_proxy *proxy, struct pair *p)
+{
+    const bool is_first_choice =
+        proxy->nodes_count > 0 &&
+        targets_equal(&choose_node(proxy, 0)->upstream.to, &p->upstream.to);
+    p->next_choice = is_first_choice ? 1 : 0;
+    return dial_next(proxy, p);
+}
+
 /* Resets the state of the previous request. No request is in flight, so it is safe to leave a node
  * that has returned 503. Returns false if no node is available. */
 static bool begin_request(struct run_proxy *proxy, struct pair *p)
 {
     if (p->rejected) {
         p->rejected = false;
-        const bool is_first_choice =
-            proxy->nodes_count > 0 &&
-            targets_equal(&choose_node(proxy, 0)->upstream.to, &p->upstream.to);
-        p->attempts = is_first_choice ? 1 : 0; /* Skip the node that has rejected the request. */
-        if (!dial_next(proxy, p)) {
+        if (!leave_node(proxy, p)) {
             return false;
         }
     }
     buffer_clear(&p->request);
     p->replied = false;
-    p->repeats = 0;
+    p->failovers = 0;
     return true;
 }
 
@@ -498,8 +300,8 @@ static bool add_requests(struct run_proxy *proxy, struct pair *p, struct bytes i
 static bool add_input(struct run_proxy *proxy, struct pair *p, struct bytes in)
 {
     if (p->protocol == HTTP_PROTOCOL_UNKNOWN) {
-        buffer_add_bytes(&p->first, in);
-        in = buffer_bytes(&p->first);
+        buffer_add_bytes(&p->undetected, in);
+        in = buffer_bytes(&p->undetected);
         p->protocol = http2_preface_detect(in).protocol;
         if (p->protocol == HTTP_PROTOCOL_2) {
             buffer_add_bytes(&p->to_node, buffer_bytes(&proxy->header));
@@ -538,8 +340,8 @@ static void read_node(struct pair *p)
             }
             buffer_add(&p->to_client, data, (size_t)got);
         }
-        p->ended = is_eof_or_error(got);
-    } while (!p->ended && stream_has_more(&p->upstream.stream));
+        p->has_node_closed = is_eof_or_error(got);
+    } while (!p->has_node_closed && stream_has_more(&p->upstream.stream));
 }
 
 /* Returns false if the connection has failed, as does write_client(). */
@@ -569,7 +371,7 @@ enum { CLIENT_FD, NODE_FD, FDS_PER_PAIR };
 
 static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PAIR])
 {
-    bool is_open = p->upstream.state == OPEN && !p->ended;
+    bool is_open = p->upstream.state == UPSTREAM_OPEN && !p->has_node_closed;
     int client = 0, node = upstream_events(&p->upstream);
     if (p->to_client.size > 0) {
         client |= POLLOUT;
@@ -585,8 +387,8 @@ static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PA
         node &= ~POLLIN;
     }
     fds[CLIENT_FD] = (struct pollfd){.fd = p->client, .events = (short)client};
-    fds[NODE_FD] =
-        (struct pollfd){.fd = p->ended ? -1 : p->upstream.stream.fd, .events = (short)node};
+    fds[NODE_FD] = (struct pollfd){.fd = p->has_node_closed ? -1 : p->upstream.stream.fd,
+                                   .events = (short)node};
 }
 
 /* Moves data in both directions of a connected pair. Returns false if it should be closed. */
@@ -597,14 +399,14 @@ static bool forward_data(struct run_proxy *proxy, struct pair *p,
     if ((fds[NODE_FD].revents & readable) != 0) {
         read_node(p);
     }
-    if (p->ended && !p->replied) {
+    if (p->has_node_closed && !p->replied) {
         return fail_over(proxy, p);
     }
-    if ((fds[CLIENT_FD].revents & readable) != 0 && !p->ended && !read_client(proxy, p)) {
+    if ((fds[CLIENT_FD].revents & readable) != 0 && !p->has_node_closed && !read_client(proxy, p)) {
         return false;
     }
     /* The state is tested again, because read_client() may have started a new connection. */
-    bool may_write = p->upstream.state == OPEN && !p->ended;
+    bool may_write = p->upstream.state == UPSTREAM_OPEN && !p->has_node_closed;
     bool must_write = may_write && (p->to_node.size > 0 || stream_wants_write(&p->upstream.stream));
     if (must_write && !write_node(p)) {
         return false;
@@ -612,23 +414,23 @@ static bool forward_data(struct run_proxy *proxy, struct pair *p,
     if (p->to_client.size > 0 && !write_client(p)) {
         return false;
     }
-    return !p->ended || p->to_client.size > 0;
+    return !p->has_node_closed || p->to_client.size > 0;
 }
 
 /* Handles poll events for a pair. Returns false if the pair should be closed. */
 static bool handle_pair(struct run_proxy *proxy, struct pair *p,
                         const struct pollfd fds[FDS_PER_PAIR])
 {
-    if (!p->ended && find_node(proxy, &p->upstream.to) == proxy->nodes_count) {
+    if (!p->has_node_closed && find_node(proxy, &p->upstream.to) == proxy->nodes_count) {
         return fail_over(proxy, p); /* a removed member must not receive further bearer tokens */
     }
-    if (!p->ended && p->to_client.size == 0 && should_fail_over(proxy, p)) {
+    if (!p->has_node_closed && p->to_client.size == 0 && should_fail_over(proxy, p)) {
         return fail_over(proxy, p);
     }
-    if (p->upstream.state != OPEN && !continue_dial(proxy, p, fds[NODE_FD].revents != 0)) {
+    if (p->upstream.state != UPSTREAM_OPEN && !continue_dial(proxy, p, fds[NODE_FD].revents != 0)) {
         return false;
     }
-    if (p->upstream.state != OPEN) {
+    if (p->upstream.state != UPSTREAM_OPEN) {
         /* The client is not read while connecting, so only its departure matters. */
         return (fds[CLIENT_FD].revents & (POLLHUP | POLLERR)) == 0;
     }
@@ -726,7 +528,7 @@ static void handle_events(struct run_proxy *proxy, const struct pollfd *fds)
 {
     const struct pollfd *at = fds + OWN_FDS;
     for (unsigned i = 0; i < proxy->nodes_count; i++) {
-        probe_node(proxy, &proxy->nodes[i], (at++)->revents != 0);
+        probe_step(&proxy->nodes[i], proxy->tls, proxy->now_us, (at++)->revents != 0);
     }
     for (struct pair *p = LIST_FIRST(&proxy->pairs), *next; p != NULL;
          p = next, at += FDS_PER_PAIR) {
@@ -828,7 +630,7 @@ void run_proxy_stop(struct run_proxy *proxy)
         close_pair(proxy, p);
     }
     for (unsigned i = 0; i < proxy->nodes_count; i++) {
-        close_upstream(&proxy->nodes[i].upstream);
+        upstream_close(&proxy->nodes[i].upstream);
     }
     if (proxy->listener >= 0) {
         close(proxy->listener);
