@@ -123,9 +123,9 @@ void supervise_setenv_u64(struct supervision *hold, const char *name, uint64_t v
 struct run {
     struct supervision *hold;
     struct supervisor *supervisor;
-    struct supervisor_event end; /* latest event; the final one is FAILED or EXITED */
-    uint64_t stop_by_us;         /* time at which SIGKILL is sent if the command is being stopped */
-    bool stopping;               /* SIGTERM was sent because the lease is lost or about to end */
+    struct supervisor_event last_event; /* the final one is FAILED or EXITED */
+    uint64_t kill_at_us; /* time at which SIGKILL is sent if the command is being stopped */
+    bool stopping;       /* SIGTERM was sent because the lease is lost or about to end */
 };
 
 /* Sets the time of SIGTERM, which reserves up to a third of the remaining lease for a graceful
@@ -140,7 +140,7 @@ static void schedule_stop(struct supervision *hold)
     }
 }
 
-static void renew(struct run *r)
+static void renew_and_reschedule(struct run *r)
 {
     uint64_t before_us = r->hold->until_us;
     r->hold->renew(r->hold);
@@ -149,10 +149,10 @@ static void renew(struct run *r)
     }
 }
 
-static void stop(struct run *r)
+static void stop_command(struct run *r)
 {
     r->stopping = true;
-    r->stop_by_us = retry_now_us() + r->hold->stop_us;
+    r->kill_at_us = retry_now_us() + r->hold->stop_us;
     supervisor_signal(r->supervisor, SIGTERM);
 }
 
@@ -165,13 +165,18 @@ static void forward_early_signal(struct run *r)
     }
 }
 
+/* Warns if memory could not be locked, or if a descendant cannot be killed. */
 static void log_event(const struct supervisor_event *event)
 {
     if (event->kind == SUPERVISOR_STARTED) {
-        if (event->errnum != 0 && supervise_can_log()) {
+        const bool is_memory_unlocked = event->errnum != 0;
+        if (is_memory_unlocked && supervise_can_log()) {
             fprintf(stderr, "moonkeeper: %s\n", SUPERVISOR_UNLOCKED_WARNING);
         }
-    } else if (event->pid != 0 && supervise_can_log()) {
+        return;
+    }
+    const bool has_survivor = event->pid != 0;
+    if (has_survivor && supervise_can_log()) {
         fprintf(stderr, "moonkeeper: descendant process %d (%s) %s\n", (int)event->pid, event->name,
                 event->errnum == EPERM ? "cannot be killed by this user; waiting for it to exit"
                                        : "is still running after SIGKILL; waiting for it to exit");
@@ -182,9 +187,9 @@ static void log_event(const struct supervisor_event *event)
  * exited. */
 static bool poll_exit(struct run *r)
 {
-    while (supervisor_read(r->supervisor, &r->end)) {
-        log_event(&r->end);
-        if (r->end.kind == SUPERVISOR_FAILED || r->end.kind == SUPERVISOR_EXITED) {
+    while (supervisor_read(r->supervisor, &r->last_event)) {
+        log_event(&r->last_event);
+        if (r->last_event.kind == SUPERVISOR_FAILED || r->last_event.kind == SUPERVISOR_EXITED) {
             return true;
         }
     }
@@ -197,6 +202,16 @@ static bool is_wake_fd_ready(const struct supervision *hold)
     return poll(&p, 1, 0) > 0;
 }
 
+static bool is_renewal_due(const struct supervision *hold)
+{
+    return retry_now_us() >= hold->next_us || is_wake_fd_ready(hold);
+}
+
+static bool is_stop_due(const struct supervision *hold)
+{
+    return hold->state != SUPERVISE_HELD || retry_now_us() >= hold->stop_at_us;
+}
+
 /* Renews the lease until the command has exited, and stops the command if the lease cannot be
  * kept. */
 static void monitor_child(struct run *r)
@@ -205,13 +220,13 @@ static void monitor_child(struct run *r)
     schedule_stop(hold);
     while (!poll_exit(r)) {
         forward_early_signal(r);
-        if (!r->stopping && (retry_now_us() >= hold->next_us || is_wake_fd_ready(hold))) {
-            renew(r);
+        if (!r->stopping && is_renewal_due(hold)) {
+            renew_and_reschedule(r);
         }
-        if (!r->stopping && (hold->state != SUPERVISE_HELD || retry_now_us() >= hold->stop_at_us)) {
-            stop(r);
+        if (!r->stopping && is_stop_due(hold)) {
+            stop_command(r);
         }
-        supervisor_set_deadline(r->supervisor, min_u64(hold->until_us, r->stop_by_us));
+        supervisor_set_deadline(r->supervisor, min_u64(hold->until_us, r->kill_at_us));
         /* Any event of the supervisor ends the sleep; see supervise_run(). */
         retry_sleep(hold->retry,
                     r->stopping ? UINT64_MAX : min_u64(hold->next_us, hold->stop_at_us));
@@ -227,7 +242,7 @@ static void wait_for_orphans(struct run *r, const struct supervisors *all, int e
     epoll_ctl(epoll_fd, EPOLL_CTL_DEL, supervisor_fd(r->supervisor), NULL);
     while (supervisor_kill_orphans(all)) {
         if (!r->stopping && retry_now_us() >= hold->next_us) {
-            renew(r);
+            renew_and_reschedule(r);
         }
         poll(NULL, 0, ORPHAN_POLL_MS);
     }
@@ -236,14 +251,14 @@ static void wait_for_orphans(struct run *r, const struct supervisors *all, int e
 /* Returns true if the command was not started because its deadline had already passed. */
 static bool has_missed_start(const struct run *r)
 {
-    return r->end.errnum == ETIME;
+    return r->last_event.errnum == ETIME;
 }
 
 /* Returns the exit code for a finished attempt, and reports a lost lease or a failure to start. */
 static int report_outcome(const struct run *r, const char *program)
 {
     const struct supervision *hold = r->hold;
-    const struct supervisor_event *end = &r->end;
+    const struct supervisor_event *end = &r->last_event;
     if (r->stopping || end->expired || has_missed_start(r)) {
         char lost[400];
         snprintf(lost, sizeof lost, "%s; %s was terminated", hold->loss_message, program);
@@ -295,6 +310,7 @@ static void list_environment(const struct supervision *hold, const char *out[ENV
     out[count] = NULL;
 }
 
+/* Starts the command and waits for it and its descendants. Leaves the supervisor in hold->ended. */
 static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct errmsg *errmsg)
 {
     struct supervision *hold = r->hold;
@@ -320,7 +336,7 @@ static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct 
     r->supervisor = supervised;
     watch_fd(epoll_fd, supervisor_fd(r->supervisor));
     monitor_child(r);
-    const bool has_orphans = r->end.pid != 0;
+    const bool has_orphans = r->last_event.pid != 0;
     if (has_orphans) {
         wait_for_orphans(r, &all, epoll_fd);
     }
@@ -334,7 +350,7 @@ static int run_program(struct supervision *hold, char *const *argv, int epoll_fd
     struct run r;
     struct errmsg errmsg = {""};
     do { /* Retry if startup missed the initial deadline but the lease is still valid. */
-        r = (struct run){.hold = hold, .stop_by_us = UINT64_MAX};
+        r = (struct run){.hold = hold, .kill_at_us = UINT64_MAX};
         enum err e = run_once(&r, argv, epoll_fd, &errmsg);
         if (e != ERR_OK) {
             return cli_fail(hold->cli, e, errmsg.text, NULL);
