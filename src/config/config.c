@@ -35,77 +35,7 @@ uint32_t config_changes(const struct config *a, const struct config *b,
     return count;
 }
 
-/* ---- overrides ------------------------------------------------------------------------------ */
-
-/* Walks the settings depth first, and returns the one that is flag number *i among them, or NULL.
- * Decrements *i for each flag that it passes, so that the count continues after a nested group.
- * Writes the full name, such as "log_level", to out; group is its prefix, such as "log_". */
-static const struct setting *get_flag(const struct setting *settings, const char *group,
-                                      unsigned *i, char out[CONFIG_FLAG_MAX])
-{
-    for (const struct setting *s = settings; s->key != NULL; s++) {
-        if (s->kind == SETTING_GROUP) {
-            char prefix[CONFIG_FLAG_MAX];
-            snprintf(prefix, sizeof prefix, "%s_", s->key);
-            const struct setting *found = get_flag(s->settings, prefix, i, out);
-            if (found != NULL) {
-                return found;
-            }
-        } else if (s->is_flag) {
-            snprintf(out, CONFIG_FLAG_MAX, "%s%s", group, s->key);
-            if (*i == 0) {
-                return s;
-            }
-            (*i)--;
-        }
-    }
-    return NULL;
-}
-
-/* Returns the flag with this full name, or NULL. */
-static const struct setting *find_flag(const char *name)
-{
-    for (unsigned i = 0;; i++) {
-        char candidate[CONFIG_FLAG_MAX];
-        unsigned position = i;
-        const struct setting *s = get_flag(config_schema, "", &position, candidate);
-        if (s == NULL || strcmp(name, candidate) == 0) {
-            return s;
-        }
-    }
-}
-
-bool config_flag(unsigned i, char out[CONFIG_FLAG_MAX])
-{
-    return get_flag(config_schema, "", &i, out) != NULL;
-}
-
-static enum err set_bool(bool *member, const char *key, const char *value, struct errmsg *errmsg)
-{
-    bool is_true = strcmp(value, "true") == 0 || strcmp(value, "1") == 0;
-    if (!is_true && strcmp(value, "false") != 0 && strcmp(value, "0") != 0) {
-        return err_format(errmsg, ERR_INVALID, "%s must be true or false, not \"%s\"", key, value);
-    }
-    *member = is_true;
-    return ERR_OK;
-}
-
-enum err config_set(struct config *c, const char *key, const char *value, struct errmsg *errmsg)
-{
-    const struct setting *s = find_flag(key);
-    if (s == NULL) {
-        return err_format(errmsg, ERR_NOT_FOUND, "unknown setting \"%s\"", key);
-    }
-    if (s->kind == SETTING_BOOL) {
-        return set_bool(setting_member(s, c), key, value, errmsg);
-    }
-    char **text = setting_member(s, c);
-    free(*text);
-    *text = s->kind == SETTING_ADDRESS && strcmp(value, "off") == 0 ? NULL : alloc_string(value);
-    return ERR_OK;
-}
-
-/* ---- Validation ------------------------------------------------------------------------------ */
+/* ---- validation ------------------------------------------------------------------------------ */
 
 static enum err check_name(const struct config *c, const char *setting, const char *name,
                            struct errmsg *errmsg)
@@ -413,13 +343,18 @@ static enum err check_log(const struct config *c, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-static enum err check_tls(const struct config *c, struct errmsg *errmsg)
+static enum err check_secret(const struct config *c, struct errmsg *errmsg)
 {
     if (c->secret != NULL && strlen(c->secret) < CONFIG_SECRET_BYTES_MIN) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: secret is too short; generate one with openssl rand -hex 32",
                           c->path);
     }
+    return ERR_OK;
+}
+
+static enum err check_tls(const struct config *c, struct errmsg *errmsg)
+{
     if ((c->tls_certificate == NULL) != (c->tls_key == NULL)) {
         return err_format(
             errmsg, ERR_INVALID, "%s: tls.%s is set but tls.%s is not; both are required", c->path,
@@ -437,7 +372,8 @@ static void set_default_client(struct config *c)
     }
 }
 
-enum err config_check(struct config *c, struct errmsg *errmsg)
+/* Validates the names of the cluster and its members, and derives this node's peer addresses. */
+static enum err complete_membership(struct config *c, struct errmsg *errmsg)
 {
     enum err e = check_identity(c, errmsg);
     if (e != ERR_OK) {
@@ -459,7 +395,12 @@ enum err config_check(struct config *c, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    e = derive_peer_address(c, errmsg);
+    return derive_peer_address(c, errmsg);
+}
+
+enum err config_check(struct config *c, struct errmsg *errmsg)
+{
+    enum err e = complete_membership(c, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -472,6 +413,10 @@ enum err config_check(struct config *c, struct errmsg *errmsg)
         return e;
     }
     e = check_log(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_secret(c, errmsg);
     if (e != ERR_OK) {
         return e;
     }

@@ -167,8 +167,8 @@ static enum err read_settings(const struct config_parser *p, const struct settin
 }
 
 /* Checks that the value on top of the stack is a sequence and gets its length. */
-static enum err list_length(const struct config_parser *p, uint32_t min, uint32_t max,
-                            uint32_t *out, const char *path)
+static enum err read_list_length(const struct config_parser *p, uint32_t min, uint32_t max,
+                                 uint32_t *out, const char *path)
 {
     if (lua_type(p->L, -1) != LUA_TTABLE) {
         return wrong_type(p, path, "a list");
@@ -205,36 +205,44 @@ static void push_element(const struct config_parser *p, uint32_t i, const char *
     lua_rawgeti(p->L, -1, (lua_Integer)i + 1);
 }
 
+/* Appends count elements to the array in object, and returns the first of them. They are zeroed, so
+ * config_close() can free them even if they are never read. */
+static char *grow_list(const struct setting *s, void *object, uint32_t count)
+{
+    char **elements = setting_member(s, object);
+    uint32_t *total = setting_count(s, object);
+    const uint32_t before = *total;
+    *total += count;
+    *elements = alloc_resize(*elements, *total, s->element_size);
+    char *added = *elements + before * s->element_size;
+    memset(added, 0, count * s->element_size);
+    return added;
+}
+
 /* Reads a list of tables, which replaces or extends the array in object. */
 static enum err read_list(const struct config_parser *p, const struct setting *s, void *object,
                           const char *path)
 {
     uint32_t count = 0;
-    enum err e = list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
+    enum err e = read_list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
     if (e != ERR_OK || (count == 0 && s->appends)) {
         return e;
     }
     if (!s->appends) {
         setting_close(s, object);
     }
-    char **elements = setting_member(s, object);
-    uint32_t *total = (uint32_t *)(void *)((char *)object + s->count_offset);
-    const uint32_t before = *total;
+    const uint32_t before = *setting_count(s, object);
     if (before + count > s->max) {
         return err_format(p->errmsg, ERR_INVALID,
                           "%s: %s has %u elements together with the earlier files; it must have "
                           "at most %u",
                           p->file, path, before + count, (uint32_t)s->max);
     }
-    /* The new elements are counted and zeroed first, so that config_close() can free them after an
-     * error. */
-    *total += count;
-    *elements = alloc_resize(*elements, *total, s->size);
-    memset(*elements + before * s->size, 0, count * s->size);
+    char *added = grow_list(s, object, count);
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
         push_element(p, i, path, full);
-        e = read_settings(p, s->settings, *elements + (before + i) * s->size, full);
+        e = read_settings(p, s->settings, added + i * s->element_size, full);
         lua_pop(p->L, 1);
     }
     return e;
@@ -244,7 +252,7 @@ static enum err read_range(const struct config_parser *p, const struct setting *
                            const char *path)
 {
     uint32_t count;
-    enum err e = list_length(p, 2, 2, &count, path);
+    enum err e = read_list_length(p, 2, 2, &count, path);
     for (uint32_t i = 0; i < 2 && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
         push_element(p, i, path, full);
@@ -254,13 +262,13 @@ static enum err read_range(const struct config_parser *p, const struct setting *
     return e;
 }
 
-/* Reads a list of names into a space-separated string. */
-static enum err read_names(const struct config_parser *p, const struct setting *s, char **out,
-                           const char *path)
+/* Reads a list of host names into a space-separated string. */
+static enum err read_host_names(const struct config_parser *p, const struct setting *s, char **out,
+                                const char *path)
 {
     struct buffer names = {0};
     uint32_t count = 0;
-    enum err e = list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
+    enum err e = read_list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES], *name = NULL;
         push_element(p, i, path, full);
@@ -318,7 +326,7 @@ static enum err read_setting(const struct config_parser *p, const struct setting
         return lua_type(p->L, -1) == LUA_TSTRING ? read_string(p, member, path)
                                                  : wrong_type(p, path, "an address, or \"off\"");
     case SETTING_NAMES:
-        return read_names(p, s, member, path);
+        return read_host_names(p, s, member, path);
     case SETTING_BOOL:
         if (lua_type(p->L, -1) != LUA_TBOOLEAN) {
             return wrong_type(p, path, "true or false");
@@ -420,20 +428,20 @@ static enum err format_lua_error(const char *path, const char *message, struct e
     return err_format(errmsg, ERR_INVALID, "%s: %s", path, message);
 }
 
-static enum err load_text(struct load_args *load_args)
+static enum err load_text(struct load_args *args)
 {
     size_t used = 0;
     lua_State *L = lua_newstate(capped_alloc, &used);
     if (L == NULL) {
-        return err_format(load_args->errmsg, ERR_IO, "%s: out of memory", load_args->file);
+        return err_format(args->errmsg, ERR_IO, "%s: out of memory", args->file);
     }
     lua_pushcfunction(L, load_protected);
-    lua_pushlightuserdata(L, load_args);
+    lua_pushlightuserdata(L, args);
     enum err e = ERR_OK;
     if (lua_pcall(L, 1, 0, 0) != LUA_OK) {
-        e = format_lua_error(load_args->file, lua_tostring(L, -1), load_args->errmsg);
+        e = format_lua_error(args->file, lua_tostring(L, -1), args->errmsg);
     } else {
-        e = load_args->err;
+        e = args->err;
     }
     lua_close(L);
     return e;
@@ -444,9 +452,9 @@ static enum err load_text(struct load_args *load_args)
 enum err config_overlay_text(const char *path, struct bytes text, struct config *c,
                              struct errmsg *errmsg)
 {
-    struct load_args load_args = {
+    struct load_args args = {
         .text = text, .file = path, .is_partial = true, .config = c, .errmsg = errmsg};
-    return load_text(&load_args);
+    return load_text(&args);
 }
 
 static void add_defaults(const struct setting *settings, struct buffer *out)
@@ -482,9 +490,9 @@ static enum err load_over_defaults(const char *path, struct bytes text, bool is_
                                    struct config *out, struct errmsg *errmsg)
 {
     config_defaults(path, out);
-    struct load_args load_args = {
+    struct load_args args = {
         .text = text, .file = path, .is_partial = is_partial, .config = out, .errmsg = errmsg};
-    return load_text(&load_args);
+    return load_text(&args);
 }
 
 enum err config_load_text(const char *path, struct bytes text, struct config *out,

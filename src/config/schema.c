@@ -153,7 +153,7 @@ const struct setting config_schema[] = {
         "members", LIST, members,
         "initial cluster members; must be identical on all of them and is ignored after bootstrap",
         .max = CONFIG_MEMBERS_MAX, .settings = member_settings,
-        .count_offset = offsetof(OF, members_count), .size = sizeof(struct config_member)),
+        .count_offset = offsetof(OF, members_count), .element_size = sizeof(struct config_member)),
     SETTING("peer", TEXT, peer,
             "listen address for peers; defaults to this node's entry in members", .is_flag = true),
     SETTING("host", TEXT, host,
@@ -248,7 +248,7 @@ const struct setting config_schema[] = {
             .def = "true"),
     SETTING("apps", LIST, apps, "apps to run, each in its own Lua state", .max = CONFIG_APPS_MAX,
             .settings = app_settings, .count_offset = offsetof(OF, apps_count),
-            .size = sizeof(struct config_app), .appends = true),
+            .element_size = sizeof(struct config_app), .appends = true),
     END,
 };
 #undef OF
@@ -266,11 +266,11 @@ static void close_list(const struct setting *s, void *object)
 {
     char **elements = setting_member(s, object);
     for (uint32_t i = 0; i < list_count(s, object); i++) {
-        settings_close(s->settings, *elements + i * s->size);
+        settings_close(s->settings, *elements + i * s->element_size);
     }
     free(*elements);
     *elements = NULL;
-    memset((char *)object + s->count_offset, 0, sizeof(uint32_t));
+    *setting_count(s, object) = 0;
 }
 
 void setting_close(const struct setting *s, void *object)
@@ -322,7 +322,7 @@ static bool lists_equal(const struct setting *s, const void *a, const void *b)
     }
     const char *x = *(char *const *)setting_value(s, a), *y = *(char *const *)setting_value(s, b);
     for (uint32_t i = 0; i < list_count(s, a); i++) {
-        if (!settings_equal(s->settings, x + i * s->size, y + i * s->size)) {
+        if (!settings_equal(s->settings, x + i * s->element_size, y + i * s->element_size)) {
             return false;
         }
     }

@@ -37,7 +37,8 @@ struct setting {
     bool simulated; /* Supported by simulated nodes and t.cluster. */
 
     const struct setting *settings; /* GROUP, LIST: children, terminated by a NULL key. */
-    size_t count_offset, size;      /* LIST: offset of the count, and element size. */
+    size_t count_offset;            /* LIST: offset of the count. */
+    size_t element_size;            /* LIST */
     bool appends;                   /* LIST: overlays append instead of replacing. */
 };
 
@@ -59,6 +60,12 @@ static inline void *setting_member(const struct setting *s, void *object)
 static inline const void *setting_value(const struct setting *s, const void *object)
 {
     return (const char *)object + s->offset;
+}
+
+/* Returns the field of object that counts the elements of a LIST. */
+static inline uint32_t *setting_count(const struct setting *s, void *object)
+{
+    return (uint32_t *)(void *)((char *)object + s->count_offset);
 }
 
 #endif
