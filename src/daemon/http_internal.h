@@ -71,6 +71,13 @@ bool daemon_http_is_kv(const struct http_request *request);
 /* Handles a request for which daemon_http_is_kv() is true. */
 void daemon_http_kv(struct daemon_http *h, struct http_call *call,
                     const struct http_request *request);
+/* Returns true if this node should execute a write request. Otherwise it has sent an error or a
+ * redirect. takes_version allows If-Match and If-None-Match. */
+bool daemon_http_check_write(struct daemon_http *h, struct http_call *call,
+                             const struct http_request *request, bool takes_version);
+
+/* ---- http_machine.c ---- */
+
 /* POST /propose */
 void daemon_http_propose(struct daemon_http *h, struct http_call *call,
                          const struct http_request *request);

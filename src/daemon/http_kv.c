@@ -1,4 +1,4 @@
-/* Translates HTTP requests for keys, leases and commands into node calls. The validation helpers
+/* Translates HTTP requests for keys and leases into node calls. The validation helpers
  * return false after sending an error response. */
 #include <errno.h>
 #include <inttypes.h>
@@ -7,10 +7,8 @@
 #include <string.h>
 
 #include "daemon/http_internal.h"
-#include "lua/json.h"
 #include "wire/fence.h"
 #include "wire/reader.h"
-#include "wire/rpc.h"
 #include "wire/run_header.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -115,14 +113,22 @@ static void reply_lease(void *ctx, const struct node_reply *reply)
 /* Rejects unsupported conditional headers instead of ignoring them. */
 static bool check_conditions(struct http_call *call, bool takes_version)
 {
-    static const char *const conditions[] = {"If-Match", "If-None-Match", "If-Modified-Since",
-                                             "If-Unmodified-Since", "Content-Range"};
-    enum { VERSION_CONDITIONS = 2 }; /* The leading ones, which add_condition() handles. */
-    const size_t first_unsupported = takes_version ? VERSION_CONDITIONS : 0;
-    for (size_t i = first_unsupported; i < sizeof conditions / sizeof *conditions; i++) {
-        if (http_header(call, conditions[i]) != NULL) {
+    static const struct {
+        const char *header;
+        bool is_version; /* handled by add_condition() */
+    } conditions[] = {
+        {.header = "If-Match", .is_version = true},
+        {.header = "If-None-Match", .is_version = true},
+        {.header = "If-Modified-Since"},
+        {.header = "If-Unmodified-Since"},
+        {.header = "Content-Range"},
+    };
+    for (size_t i = 0; i < sizeof conditions / sizeof *conditions; i++) {
+        const bool is_supported = takes_version && conditions[i].is_version;
+        if (!is_supported && http_header(call, conditions[i].header) != NULL) {
             struct buffer message = {0};
-            buffer_add_format(&message, "%s is not supported for this request", conditions[i]);
+            buffer_add_format(&message, "%s is not supported for this request",
+                              conditions[i].header);
             http_fail(call, 400, ERR_INVALID, buffer_text(&message));
             buffer_close(&message);
             return false;
@@ -262,10 +268,8 @@ static bool maybe_redirect(struct daemon_http *h, struct http_call *call,
     return true;
 }
 
-/* Returns true if this node should execute a write request. Otherwise it has sent an error or a
- * redirect. takes_version allows the headers that add_condition() handles. */
-static bool check_write_request(struct daemon_http *h, struct http_call *call,
-                                const struct http_request *request, bool takes_version)
+bool daemon_http_check_write(struct daemon_http *h, struct http_call *call,
+                             const struct http_request *request, bool takes_version)
 {
     if (daemon_access_is_cross_origin(call)) {
         http_fail(call, 403, ERR_INVALID, "cross-origin requests are not allowed");
@@ -290,46 +294,66 @@ static void add_group(struct http_call *call, const char *command, struct pairs 
 /* ---- /kv and /lease -------------------------------------------------------------------------- */
 
 /* Mapping from HTTP requests to kv operations. */
-static const struct kv_method {
+static const struct kv_operation {
     const char *path; /* if the path ends with '/', a key or lease ID follows it */
     enum http_method method;
     const char *name;    /* kv command or query */
-    const char *args[5]; /* parameters passed as arguments; the rest are options */
+    const char *args[5]; /* query parameters passed as arguments, ending with NULL */
     node_reply_fn reply;
-} kv_methods[] = {
-    {"/kv", HTTP_GET, "list", {"prefix", "after", "limit", "revision"}, daemon_http_reply},
-    {"/kv/", HTTP_GET, "get", {NULL}, reply_kv_get},
-    {"/kv/", HTTP_PUT, "set", {"if_version", "lease"}, reply_kv_write},
-    {"/kv/", HTTP_DELETE, "delete", {"if_version"}, reply_kv_write},
-    {"/lease", HTTP_PUT, "lease_grant", {"ttl_ms"}, daemon_http_reply},
-    {"/lease/", HTTP_GET, "lease", {NULL}, reply_lease},
-    {"/lease/", HTTP_PUT, "lease_keep", {"ttl_ms"}, reply_lease},
-    {"/lease/", HTTP_DELETE, "lease_revoke", {NULL}, daemon_http_reply},
+} kv_operations[] = {
+    {.method = HTTP_GET,
+     .path = "/kv",
+     .name = "list",
+     .args = {"prefix", "after", "limit", "revision"},
+     .reply = daemon_http_reply},
+    {.method = HTTP_GET, .path = "/kv/", .name = "get", .reply = reply_kv_get},
+    {.method = HTTP_PUT,
+     .path = "/kv/",
+     .name = "set",
+     .args = {"if_version", "lease"},
+     .reply = reply_kv_write},
+    {.method = HTTP_DELETE,
+     .path = "/kv/",
+     .name = "delete",
+     .args = {"if_version"},
+     .reply = reply_kv_write},
+    {.method = HTTP_PUT,
+     .path = "/lease",
+     .name = "lease_grant",
+     .args = {"ttl_ms"},
+     .reply = daemon_http_reply},
+    {.method = HTTP_GET, .path = "/lease/", .name = "lease", .reply = reply_lease},
+    {.method = HTTP_PUT,
+     .path = "/lease/",
+     .name = "lease_keep",
+     .args = {"ttl_ms"},
+     .reply = reply_lease},
+    {.method = HTTP_DELETE, .path = "/lease/", .name = "lease_revoke", .reply = daemon_http_reply},
 };
 static const char *const read_options[] = {"read", "timeout_ms", NULL};
 static const char *const write_options[] = {"idempotency_key", "timeout_ms", "fence_key", NULL};
 
-/* Returns true for the methods of /kv/KEY. */
-static bool names_key(const struct kv_method *m)
+/* Returns true for the operations on /kv/KEY. */
+static bool names_key(const struct kv_operation *op)
 {
-    return strcmp(m->path, "/kv/") == 0;
+    return strcmp(op->path, "/kv/") == 0;
 }
 
-/* Lists the parameters that the method accepts. */
-static void list_parameters(const struct kv_method *m, const char *known[PARAMETERS_MAX])
+/* Lists the parameters that the operation accepts. */
+static void list_parameters(const struct kv_operation *op, const char *known[PARAMETERS_MAX])
 {
-    const char *const *options = m->method == HTTP_GET ? read_options : write_options;
+    const char *const *options = op->method == HTTP_GET ? read_options : write_options;
     size_t count = 0;
-    for (size_t i = 0; m->args[i] != NULL; i++) {
-        known[count++] = m->args[i];
+    for (size_t i = 0; op->args[i] != NULL; i++) {
+        known[count++] = op->args[i];
     }
     for (size_t i = 0; options[i] != NULL; i++) {
         known[count++] = options[i];
     }
-    if (m->method != HTTP_GET) {
+    if (op->method != HTTP_GET) {
         known[count++] = "fence";
         known[count++] = "redirect";
-    } else if (names_key(m)) {
+    } else if (names_key(op)) {
         known[count++] = "raw";
     }
     known[count] = NULL;
@@ -343,7 +367,7 @@ static bool path_matches(const char *path, const char *known)
 }
 
 /* Returns the operation for a request, or NULL. HEAD counts as GET, and POST as PUT. */
-static const struct kv_method *find_kv_method(const struct http_request *request)
+static const struct kv_operation *find_operation(const struct http_request *request)
 {
     enum http_method method = request->method;
     if (method == HTTP_HEAD) {
@@ -351,23 +375,24 @@ static const struct kv_method *find_kv_method(const struct http_request *request
     } else if (method == HTTP_POST) {
         method = HTTP_PUT;
     }
-    for (size_t i = 0; i < sizeof kv_methods / sizeof *kv_methods; i++) {
-        if (kv_methods[i].method == method && path_matches(request->path, kv_methods[i].path)) {
-            return &kv_methods[i];
+    for (size_t i = 0; i < sizeof kv_operations / sizeof *kv_operations; i++) {
+        if (kv_operations[i].method == method &&
+            path_matches(request->path, kv_operations[i].path)) {
+            return &kv_operations[i];
         }
     }
     return NULL;
 }
 
 /* Appends the key or lease ID from the path. */
-static bool add_name(struct http_call *call, const struct kv_method *m, const char *path,
+static bool add_name(struct http_call *call, const struct kv_operation *op, const char *path,
                      struct pairs *args)
 {
-    const char *name = path + strlen(m->path);
-    if (names_key(m)) {
+    const char *name = path + strlen(op->path);
+    if (names_key(op)) {
         write_text_field(&args->encoded, "key", name);
         args->count++;
-    } else if (strcmp(m->path, "/lease/") == 0) {
+    } else if (strcmp(op->path, "/lease/") == 0) {
         char *end;
         errno = 0;
         const int64_t id = strtoll(name, &end, 10);
@@ -383,20 +408,20 @@ static bool add_name(struct http_call *call, const struct kv_method *m, const ch
 }
 
 static bool parse_read(struct http_call *call, const struct http_request *request,
-                       const struct kv_method *m, struct pairs *args, struct pairs *options)
+                       const struct kv_operation *op, struct pairs *args, struct pairs *options)
 {
-    return add_parameters(call, request, m->args, args) &&
+    return add_parameters(call, request, op->args, args) &&
            add_parameters(call, request, read_options, options) &&
-           add_name(call, m, request->path, args);
+           add_name(call, op, request->path, args);
 }
 
 static bool parse_write(struct daemon_http *h, struct http_call *call,
-                        const struct http_request *request, const struct kv_method *m,
+                        const struct http_request *request, const struct kv_operation *op,
                         struct pairs *args, struct pairs *options)
 {
-    const bool has_key = names_key(m);
-    if (!check_write_request(h, call, request, has_key) ||
-        !add_parameters(call, request, m->args, args) ||
+    const bool has_key = names_key(op);
+    if (!daemon_http_check_write(h, call, request, has_key) ||
+        !add_parameters(call, request, op->args, args) ||
         !add_parameters(call, request, write_options, options)) {
         return false;
     }
@@ -404,17 +429,18 @@ static bool parse_write(struct daemon_http *h, struct http_call *call,
         return false;
     }
     return add_fence(call, request, has_key, args, options) &&
-           add_name(call, m, request->path, args);
+           add_name(call, op, request->path, args);
 }
 
 /* Writes [machine, name, args, options]. The body is the value of a "set" command. */
-static void write_kv_params(const struct kv_method *m, struct bytes body, const struct pairs *args,
-                            const struct pairs *options, struct buffer *out)
+static void write_kv_params(const struct kv_operation *op, struct bytes body,
+                            const struct pairs *args, const struct pairs *options,
+                            struct buffer *out)
 {
     write_array(out, 4);
     write_text(out, "kv");
-    write_text(out, m->name);
-    if (strcmp(m->name, "set") == 0) {
+    write_text(out, op->name);
+    if (strcmp(op->name, "set") == 0) {
         write_map(out, args->count + 1);
         write_text(out, "value");
         write_str(out, body);
@@ -427,25 +453,25 @@ static void write_kv_params(const struct kv_method *m, struct bytes body, const 
 }
 
 static void call_kv(struct daemon_http *h, struct http_call *call,
-                    const struct http_request *request, const struct kv_method *m)
+                    const struct http_request *request, const struct kv_operation *op)
 {
     const char *known[PARAMETERS_MAX];
-    list_parameters(m, known);
+    list_parameters(op, known);
     bool is_raw;
     if (!daemon_http_check_parameters(call, request, known) ||
         !parse_flag(call, request, "raw", &is_raw)) {
         return;
     }
     struct pairs args = {0}, options = {0};
-    const bool reads = m->method == HTTP_GET;
-    const bool is_valid = reads ? parse_read(call, request, m, &args, &options)
-                                : parse_write(h, call, request, m, &args, &options);
+    const bool reads = op->method == HTTP_GET;
+    const bool is_valid = reads ? parse_read(call, request, op, &args, &options)
+                                : parse_write(h, call, request, op, &args, &options);
     if (is_valid) {
         struct buffer params = {0};
-        add_group(call, m->name, &args);
-        write_kv_params(m, request->body, &args, &options, &params);
+        add_group(call, op->name, &args);
+        write_kv_params(op, request->body, &args, &options, &params);
         daemon_http_call_node(h, call, reads ? "query" : "propose", &params,
-                              is_raw ? reply_kv_raw : m->reply);
+                              is_raw ? reply_kv_raw : op->reply);
     }
     buffer_close(&args.encoded);
     buffer_close(&options.encoded);
@@ -453,8 +479,8 @@ static void call_kv(struct daemon_http *h, struct http_call *call,
 
 bool daemon_http_is_kv(const struct http_request *request)
 {
-    for (size_t i = 0; i < sizeof kv_methods / sizeof *kv_methods; i++) {
-        if (path_matches(request->path, kv_methods[i].path)) {
+    for (size_t i = 0; i < sizeof kv_operations / sizeof *kv_operations; i++) {
+        if (path_matches(request->path, kv_operations[i].path)) {
             return true;
         }
     }
@@ -467,146 +493,10 @@ void daemon_http_kv(struct daemon_http *h, struct http_call *call,
     if (!daemon_http_authorize(h, call, "any")) {
         return;
     }
-    const struct kv_method *m = find_kv_method(request);
-    if (m != NULL) {
-        call_kv(h, call, request, m);
+    const struct kv_operation *op = find_operation(request);
+    if (op != NULL) {
+        call_kv(h, call, request, op);
     } else {
         http_fail(call, 405, ERR_INVALID, "method not allowed");
     }
-}
-
-/* ---- /propose and /query --------------------------------------------------------------------- */
-
-/* Converts the request body to [machine, name, args, options], with nil for missing fields.
- * name_field is the field that holds the name: "command" or "query". Errors: INVALID for unknown
- * fields. */
-static enum err write_call_params(struct bytes body, const char *name_field, struct buffer *out,
-                                  struct errmsg *errmsg)
-{
-    const char *const members[] = {"machine", name_field, "args", "options"};
-    uint32_t found = 0;
-    write_array(out, 4);
-    for (size_t i = 0; i < 4; i++) {
-        struct bytes value = view_get(body, members[i]);
-        if (value.size > 0) {
-            found++;
-            write_raw(out, value);
-        } else {
-            write_nil(out);
-        }
-    }
-    if (found != view_count(body)) {
-        return err_format(errmsg, ERR_INVALID,
-                          "unknown field in the body; expected {\"machine\":..., \"%s\":..., "
-                          "\"args\":..., \"options\":...}",
-                          name_field);
-    }
-    return ERR_OK;
-}
-
-/* Detects a raw lease_grant sent through `moonkeeper run`, which would bypass the run's lease
- * group. */
-static bool is_raw_run_lease(struct http_call *call, struct bytes params)
-{
-    char command[16] = "";
-    view_as_text(view_at(params, 1), command, sizeof command);
-    return http_header(call, RUN_HEADER) != NULL && strcmp(command, "lease_grant") == 0;
-}
-
-/* Applies the value limit of RPC requests. Like a request, params is an array of four elements. */
-static enum err check_value_count(struct bytes params, struct errmsg *errmsg)
-{
-    struct rpc_scan scan = {0};
-    size_t size;
-    if (rpc_scan(&scan, params, UINT32_MAX, READER_DEPTH_MAX, &size) != ERR_OK) {
-        return err_format(errmsg, ERR_INVALID,
-                          "cannot accept the request: it is nested too deeply");
-    }
-    return scan.values > RPC_VALUES_MAX ? err_format(errmsg, ERR_TOO_LARGE, RPC_TOO_MANY_VALUES)
-                                        : ERR_OK;
-}
-
-/* Converts a JSON request body to RPC parameters. Errors: INVALID, TOO_LARGE. */
-static enum err decode_body(struct bytes text, const char *name_field, struct buffer *params,
-                            struct errmsg *errmsg)
-{
-    struct buffer body = {0};
-    enum err e = json_to_msgpack(text, &body, errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = write_call_params(buffer_bytes(&body), name_field, params, errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = check_value_count(buffer_bytes(params), errmsg);
-done:
-    buffer_close(&body);
-    return e;
-}
-
-static enum err decode_command(struct bytes text, struct buffer *params, struct errmsg *errmsg)
-{
-    return decode_body(text, "command", params, errmsg);
-}
-
-static enum err decode_query(struct bytes text, struct buffer *params, struct errmsg *errmsg)
-{
-    return decode_body(text, "query", params, errmsg);
-}
-
-static void call_machine(struct http_call *call, const char *method,
-                         const struct node_reply *decoded)
-{
-    if (decoded->err != ERR_OK) {
-        daemon_http_reply(call, decoded);
-        return;
-    }
-    /* Look up the user again: other requests may have run during the conversion. An unknown token
-     * yields a user without permissions. */
-    struct daemon_http *h = http_context(call);
-    (void)daemon_access_http(h->access, call, &h->user, NULL);
-    struct buffer params = {0};
-    buffer_add_bytes(&params, decoded->result);
-    daemon_http_call_node(h, call, method, &params, daemon_http_reply);
-}
-
-static void submit_command(void *ctx, const struct node_reply *decoded)
-{
-    if (is_raw_run_lease(ctx, decoded->result)) {
-        http_fail(ctx, 400, ERR_INVALID,
-                  "under `moonkeeper run`, use POST /lease or /v3/lease/grant so that the lease is "
-                  "revoked when the command exits");
-    } else {
-        call_machine(ctx, "propose", decoded);
-    }
-}
-
-static void submit_query(void *ctx, const struct node_reply *decoded)
-{
-    call_machine(ctx, "query", decoded);
-}
-
-void daemon_http_propose(struct daemon_http *h, struct http_call *call,
-                         const struct http_request *request)
-{
-    if (check_write_request(h, call, request, false)) {
-        const struct conversion conversion = {.account = http_account(call),
-                                              .input = request->body,
-                                              .convert = decode_command,
-                                              .done = submit_command,
-                                              .ctx = call};
-        converter_run(h->converter, &conversion);
-    }
-}
-
-void daemon_http_query(struct daemon_http *h, struct http_call *call,
-                       const struct http_request *request)
-{
-    const struct conversion conversion = {.account = http_account(call),
-                                          .input = request->body,
-                                          .convert = decode_query,
-                                          .done = submit_query,
-                                          .ctx = call};
-    converter_run(h->converter, &conversion);
 }
