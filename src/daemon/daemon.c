@@ -17,6 +17,7 @@
 #include "daemon/http.h"
 #include "daemon/keys.h"
 #include "daemon/listeners.h"
+#include "daemon/peers.h"
 #include "daemon/provision.h"
 #include "daemon/reload.h"
 #include "daemon/scripts.h"
@@ -44,15 +45,13 @@ struct daemon {
     const struct daemon_bootstrap *bootstrap;
     const struct daemon_test *test;
     struct log *log;
-    const struct guardian_host *host; /* the link to the guardian */
+    const struct guardian_host *guardian;
     struct addresses addresses;
     struct descriptors descriptors;
 
     struct clock_port clock;
-    /* The node is opened before the links, so it gets a transport that forwards to links_transport.
-     * The wrapper also notifies the guardian when the peers change. */
-    struct transport_port transport;
-    struct transport_port links_transport;
+    struct daemon_peers peers;
+    struct transport_port transport; /* for the node; see daemon/peers.h */
     struct loop *loop;
     struct posix_fs *fs;
     struct disk_thread *disk;
@@ -92,75 +91,6 @@ static void write_diagnostics(void *ctx, struct buffer *out)
     daemon_diagnostics_write(d->config, &sources, out);
 }
 
-static void forward_send(void *ctx, uint64_t peer, struct slice frame)
-{
-    struct daemon *d = ctx;
-    d->links_transport.send(d->links_transport.ctx, peer, frame);
-}
-
-static bool forward_send_low_priority(void *ctx, uint64_t peer, struct slice frame)
-{
-    struct daemon *d = ctx;
-    return d->links_transport.send_low_priority(d->links_transport.ctx, peer, frame);
-}
-
-static bool forward_is_congested(void *ctx, uint64_t peer)
-{
-    struct daemon *d = ctx;
-    return transport_is_congested(&d->links_transport, peer);
-}
-
-static void forward_send_urgent(void *ctx, uint64_t peer, struct slice frame)
-{
-    struct daemon *d = ctx;
-    d->links_transport.send_urgent(d->links_transport.ctx, peer, frame);
-}
-
-static void forward_set_peers(void *ctx, const struct transport_peer *peers, uint32_t count)
-{
-    struct daemon *d = ctx;
-    d->links_transport.set_peers(d->links_transport.ctx, peers, count);
-    guardian_wake(d->host->wake_fd); /* The guardian connects to the same peers. */
-}
-
-static uint64_t forward_round_trip_us(void *ctx, uint64_t peer)
-{
-    struct daemon *d = ctx;
-    return transport_round_trip_us(&d->links_transport, peer);
-}
-
-static bool forward_error(void *ctx, uint64_t peer, struct transport_error *out)
-{
-    const struct daemon *d = ctx;
-    return transport_find_error(&d->links_transport, peer, out);
-}
-
-static const char *forward_duplicate(void *ctx, uint64_t peer)
-{
-    const struct daemon *d = ctx;
-    return d->links_transport.duplicate(d->links_transport.ctx, peer);
-}
-
-static void forward_list_foreign_hosts(void *ctx, struct buffer *out)
-{
-    const struct daemon *d = ctx;
-    d->links_transport.list_foreign_hosts(d->links_transport.ctx, out);
-}
-
-static struct transport_port wrap_transport(struct daemon *d)
-{
-    return (struct transport_port){.ctx = d,
-                                   .send = forward_send,
-                                   .send_low_priority = forward_send_low_priority,
-                                   .is_congested = forward_is_congested,
-                                   .send_urgent = forward_send_urgent,
-                                   .set_peers = forward_set_peers,
-                                   .round_trip_us = forward_round_trip_us,
-                                   .duplicate = forward_duplicate,
-                                   .list_foreign_hosts = forward_list_foreign_hosts,
-                                   .error = forward_error};
-}
-
 static void request_round_end(void *ctx)
 {
     struct daemon *d = ctx;
@@ -194,7 +124,7 @@ static void on_node_removed(void *ctx)
     struct daemon *d = ctx;
     provision_record_removal(posix_fs_port(d->fs));
     d->exit_status = EXIT_ERROR;
-    atomic_store(&d->host->page->next, GUARDIAN_EXIT);
+    atomic_store(&d->guardian->page->next, GUARDIAN_EXIT);
     node_shutdown(d->node, d->config->stop_ms * 1000, on_shutdown_done, d);
 }
 
@@ -255,8 +185,8 @@ static void on_event(void *ctx, const char *name, raft_term term, struct bytes f
 static void notify_loaded(struct daemon *d)
 {
     d->loaded = true;
-    atomic_store(&d->host->page->loaded, true);
-    guardian_wake(d->host->wake_fd);
+    atomic_store(&d->guardian->page->loaded, true);
+    guardian_wake(d->guardian->wake_fd);
 }
 
 /* Reports startup as complete so that a slow script cannot make the service manager kill a voter.
@@ -291,7 +221,7 @@ static void on_round_end(void *ctx)
     struct daemon *d = ctx;
     /* The guardian's watchdog considers the node hung if this count stops. It advances even on an
      * idle node, because the timer of the pause detector causes rounds. */
-    atomic_fetch_add_explicit(&d->host->page->rounds, 1, memory_order_relaxed);
+    atomic_fetch_add_explicit(&d->guardian->page->rounds, 1, memory_order_relaxed);
     node_round_end(d->node);
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_set_deadline(d->loop, node_deadline(d->node));
@@ -319,87 +249,6 @@ static void wake_loop(void *ctx)
 {
     struct daemon *d = ctx;
     loop_wake(d->loop);
-}
-
-/* ---- peers ---------------------------------------------------------------------------------- */
-
-static bool on_frame(void *ctx, uint64_t peer, const struct raft_incarnation *sender,
-                     struct slice frame)
-{
-    struct daemon *d = ctx;
-    return node_receive(d->node, peer, sender->hash, frame);
-}
-
-static void on_link_up(void *ctx, uint64_t peer)
-{
-    struct daemon *d = ctx;
-    node_link_up(d->node, peer);
-}
-
-static void on_link_down(void *ctx, uint64_t peer)
-{
-    struct daemon *d = ctx;
-    node_link_down(d->node, peer);
-}
-
-static struct node_peer peer_from_handshake(const struct handshake *h)
-{
-    return (struct node_peer){.id = h->node_id,
-                              .name = h->node,
-                              .cluster_id = h->cluster_id,
-                              .bootstrap_hash = h->bootstrap_hash,
-                              .incarnation = h->incarnation.hash,
-                              .last = h->last,
-                              .key = h->key};
-}
-
-static enum err check_key(void *ctx, uint64_t member, const uint8_t key[HANDSHAKE_KEY_BYTES])
-{
-    const struct daemon *d = ctx;
-    return node_check_key(d->node, member, key);
-}
-
-static enum err check_peer(void *ctx, const struct handshake *h, struct errmsg *errmsg)
-{
-    struct daemon *d = ctx;
-    const struct node_peer peer = peer_from_handshake(h);
-    return node_check_peer(d->node, &peer, errmsg);
-}
-
-static void refresh_handshake(void *ctx, struct handshake *self)
-{
-    const struct daemon *d = ctx;
-    const struct node_peer about = node_identity(d->node);
-    self->cluster_id = about.cluster_id;
-    self->bootstrap_hash = about.bootstrap_hash;
-    self->last = about.last;
-}
-
-static bool on_joiner(void *ctx, const struct handshake *joiner, struct buffer *bootstrap)
-{
-    struct daemon *d = ctx;
-    const struct node_peer peer = peer_from_handshake(joiner);
-    return node_on_new_peer(d->node, &peer, bootstrap);
-}
-
-static enum err on_join(void *ctx, struct bytes bootstrap, struct errmsg *errmsg)
-{
-    struct daemon *d = ctx;
-    enum err e = node_join(d->node, bootstrap, errmsg);
-    guardian_wake(d->host->wake_fd); /* The guardian now has peers to send exit notices to. */
-    return e;
-}
-
-static void on_rejected(void *ctx, enum err verdict)
-{
-    struct daemon *d = ctx;
-    node_on_rejected(d->node, verdict);
-}
-
-static void on_exit_proof(void *ctx, uint64_t dead, const uint8_t revealed[16])
-{
-    struct daemon *d = ctx;
-    node_on_exit_proof(d->node, dead, revealed);
 }
 
 /* ---- health ---------------------------------------------------------------------------------- */
@@ -454,6 +303,38 @@ static bool should_advertise_http(const struct addresses *a)
     return a->has_http && (!address_is_loopback(&a->http) || address_is_loopback(&a->peer));
 }
 
+static struct node_observer make_observer(struct daemon *d)
+{
+    struct node_observer observer = {.ctx = d, .stepped = log_votes, .event = on_event};
+    if (d->test->control) {
+        /* This is a hot path, so observe it only in tests. */
+        observer.applied = on_applied;
+    }
+    if (d->test->poison != NULL) {
+        observer.applying = check_poison;
+    }
+    return observer;
+}
+
+static struct node_ports make_ports(struct daemon *d)
+{
+    return (struct node_ports){
+        .clock = &d->clock,
+        .entropy = system_entropy(),
+        .fs = posix_fs_port(d->fs),
+        .disk = disk_thread_port(d->disk),
+        .transport = &d->transport,
+        .log = d->log,
+        .page = d->guardian->page,
+        .ctx = d,
+        .want_round_end = request_round_end,
+        .flush = flush,
+        .stopped = on_node_stopped,
+        .removed = on_node_removed,
+        .write_diagnostics = write_diagnostics,
+    };
+}
+
 static enum err open_node(struct daemon *d, struct errmsg *errmsg)
 {
     const struct config *c = d->config;
@@ -468,14 +349,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     options.peer_address = config_is_wildcard_address(c->address) ? NULL : c->address;
     options.check_address = addresses_check_peer;
     options.key = d->addresses.peer_has_tls ? tls_key_hash(d->keys.key) : NULL;
-    options.observer = (struct node_observer){.ctx = d, .stepped = log_votes, .event = on_event};
-    if (d->test->control) {
-        /* This is a hot path, so observe it only in tests. */
-        options.observer.applied = on_applied;
-    }
-    if (d->test->poison != NULL) {
-        options.observer.applying = check_poison;
-    }
+    options.observer = make_observer(d);
     struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
     ASSERT(kv.data != NULL);
     options.kv_source = (const char *)kv.data;
@@ -483,24 +357,10 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     options.memory_bytes = memory_limit_bytes();
     config_membership(c, &options.members);
     options.bootstrap_until_ms = d->bootstrap->until_ms;
-    d->transport = wrap_transport(d);
-    const struct node_ports ports = {
-        .clock = &d->clock,
-        .entropy = system_entropy(),
-        .fs = posix_fs_port(d->fs),
-        .disk = disk_thread_port(d->disk),
-        .transport = &d->transport,
-        .log = d->log,
-        .page = d->host->page,
-        .ctx = d,
-        .want_round_end = request_round_end,
-        .flush = flush,
-        .stopped = on_node_stopped,
-        .removed = on_node_removed,
-        .write_diagnostics = write_diagnostics,
-    };
     options.check_host = check_health;
     options.check_host_ctx = d;
+    d->transport = daemon_peers_transport(&d->peers);
+    const struct node_ports ports = make_ports(d);
     return node_open(&options, &ports, &d->node, errmsg);
 }
 
@@ -539,25 +399,14 @@ static enum err open_links(struct daemon *d, struct errmsg *errmsg)
      * as the proof that this process has exited. */
     SHA2_CTX sha;
     SHA256Init(&sha);
-    SHA256Update(&sha, d->host->page->incarnation, sizeof d->host->page->incarnation);
+    SHA256Update(&sha, d->guardian->page->incarnation, sizeof d->guardian->page->incarnation);
     SHA256Final(self->incarnation.hash, &sha);
 
-    const struct links_callbacks callbacks = {
-        .ctx = d,
-        .on_frame = on_frame,
-        .on_up = on_link_up,
-        .on_down = on_link_down,
-        .check_key = check_key,
-        .check_peer = check_peer,
-        .refresh = refresh_handshake,
-        .on_joiner = on_joiner,
-        .on_join = on_join,
-        .on_rejected = on_rejected,
-        .on_exit_proof = on_exit_proof,
-    };
+    d->peers.node = d->node;
+    const struct links_callbacks callbacks = daemon_peers_callbacks(&d->peers);
     enum err e = links_open(d->loop, &options, &callbacks, d->log, &d->links, errmsg);
     if (e == ERR_OK) {
-        d->links_transport = links_transport(d->links);
+        d->peers.links_transport = links_transport(d->links);
     }
     return e;
 }
@@ -576,7 +425,7 @@ static void on_eviction(void *ctx, share_id user, const char *client)
     node_record_eviction(d->node, user, client);
 }
 
-static void on_applicant_eviction(void *ctx, const char *client)
+static void on_unauthenticated_eviction(void *ctx, const char *client)
 {
     on_eviction(ctx, SHARE_UNAUTHENTICATED, client);
 }
@@ -590,7 +439,7 @@ static void create_budgets(struct daemon *d)
     budget_on_eviction(d->budget, on_eviction, d);
     /* Connections that have not authenticated have a separate, smaller budget. */
     const struct admission_options admission = {
-        .capacity_bytes = bytes / 4, .on_eviction = on_applicant_eviction, .ctx = d};
+        .capacity_bytes = bytes / 4, .on_eviction = on_unauthenticated_eviction, .ctx = d};
     d->admission = admission_new(d->loop, &admission);
 }
 
@@ -697,7 +546,7 @@ static void allocate_descriptors(struct daemon *d)
 static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_scripts_options options = {.config = d->config,
-                                                   .page = d->host->page,
+                                                   .page = d->guardian->page,
                                                    .sockets_max = d->descriptors.sockets,
                                                    .suspended = node_quarantine(d->node) != NULL,
                                                    .clock = &d->clock,
@@ -708,6 +557,28 @@ static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
                                                    .http_override =
                                                        d->test->has_http ? &d->test->http : NULL};
     return daemon_scripts_open(&options, &d->scripts, errmsg);
+}
+
+/* Opens everything that accepts connections. */
+static enum err open_servers(struct daemon *d, struct errmsg *errmsg)
+{
+    d->access = (struct daemon_access){.node = d->node,
+                                       .requires_tokens =
+                                           addresses_require_tokens(d->config, &d->addresses),
+                                       .has_open_metrics = d->config->open_metrics};
+    enum err e = open_with_retries(d, open_links, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_with_retries(d, open_rpc, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_control(d, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return open_with_retries(d, open_http, errmsg);
 }
 
 /* Opens the components in the order of their dependencies. close_all() must follow even after a
@@ -745,23 +616,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    d->access = (struct daemon_access){.node = d->node,
-                                       .requires_tokens =
-                                           addresses_require_tokens(d->config, &d->addresses),
-                                       .has_open_metrics = d->config->open_metrics};
-    e = open_with_retries(d, open_links, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = open_with_retries(d, open_rpc, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = open_control(d, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    return open_with_retries(d, open_http, errmsg);
+    return open_servers(d, errmsg);
 }
 
 static void connect_scripts(struct daemon *d)
@@ -795,12 +650,12 @@ static void announce_ready(struct daemon *d)
 {
     char peer[ADDRESS_TEXT_MAX], client[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
     enum { LOAD_TIMEOUT_US = 5000000 };
-    atomic_store(&d->host->page->ready, true);
+    atomic_store(&d->guardian->page->ready, true);
     pause_detector_init(&d->pauses, d->loop, d->log);
     d->load_timer = loop_timer_new(d->loop, on_load_timeout, d);
     loop_timer_set(d->load_timer, LOAD_TIMEOUT_US);
     loop_wake(d->loop); /* there may be no script to wait for */
-    guardian_wake(d->host->wake_fd);
+    guardian_wake(d->guardian->wake_fd);
     log_info(d->log, "ready", log_text("peer", address_text(links_address(d->links), peer)),
              log_text("client", address_text(rpc_server_address(d->listeners.port.server), client)),
              log_text("http",
@@ -814,7 +669,7 @@ static void close_all(struct daemon *d)
 {
     /* A count of 0 disables the guardian's watchdog, which must not restart a node that is slow to
      * exit after a disk failure. */
-    atomic_store(&d->host->page->rounds, 0);
+    atomic_store(&d->guardian->page->rounds, 0);
     daemon_scripts_stop(d->scripts);
     disk_thread_stop(d->disk);
     daemon_reload_free(d->reload);
@@ -849,7 +704,8 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
                        .bootstrap = bootstrap,
                        .test = test,
                        .log = log,
-                       .host = host};
+                       .guardian = host,
+                       .peers = {.guardian_wake_fd = host->wake_fd}};
     struct errmsg errmsg = {""};
     enum err e = open_all(&d, &errmsg);
     if (e == ERR_OK) {
