@@ -31,10 +31,10 @@ struct stream {
     struct daemon_changes *owner;
     struct http_call *call;
     char *prefix;
-    raft_index from;   /* first index not yet sent */
-    bool begun;        /* the response headers have been sent */
-    bool pending;      /* a reply from the node or the converter is outstanding */
-    bool disconnected; /* the client has disconnected; on_reply() ends the stream */
+    raft_index next_index; /* first index not yet sent */
+    bool begun;            /* the response headers have been sent */
+    bool pending;          /* a reply from the node or the converter is outstanding */
+    bool disconnected;     /* the client has disconnected; on_reply() ends the stream */
 };
 
 struct daemon_changes {
@@ -80,12 +80,12 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
 }
 
 /* Polls with the parameters [prefix, from_index, timeout_ms]. */
-static void fetch_changes(struct stream *s)
+static void poll_changes(struct stream *s)
 {
     struct buffer params = {0};
     write_array(&params, 3);
     write_text(&params, s->prefix);
-    write_u64(&params, s->from);
+    write_u64(&params, s->next_index);
     write_u64(&params, s->begun ? KEEPALIVE_MS : 0); /* The response headers must not wait. */
     call_node(s, "changes", buffer_bytes(&params), on_reply);
     buffer_close(&params);
@@ -109,7 +109,7 @@ static void on_disconnect(void *ctx, struct http_call *call)
     if (s->pending) {
         node_review_reads(s->owner->node);
     } else {
-        fetch_changes(s);
+        poll_changes(s);
     }
 }
 
@@ -117,7 +117,7 @@ static void on_sent(void *ctx)
 {
     struct stream *s = ctx;
     if (!s->pending) {
-        fetch_changes(s);
+        poll_changes(s);
     }
 }
 
@@ -184,7 +184,7 @@ static void send_events(void *ctx, const struct node_reply *encoded)
         return;
     }
     char position[32];
-    snprintf(position, sizeof position, "id: %" PRIu64 "\n\n", s->from - 1);
+    snprintf(position, sizeof position, "id: %" PRIu64 "\n\n", s->next_index - 1);
     struct bytes events = encoded->result.size > 0 ? encoded->result : bytes_of_string(position);
     s->pending = false;
     if (encoded->err != ERR_OK || !http_stream_write(s->call, events)) {
@@ -194,14 +194,14 @@ static void send_events(void *ctx, const struct node_reply *encoded)
 
 /* Advances the stream past a result of the method "changes", which is empty after a timeout, and
  * starts its conversion to events. */
-static void send_reply(struct stream *s, struct bytes reply)
+static void convert_reply(struct stream *s, struct bytes reply)
 {
     const struct daemon_http *h = http_context(s->call);
     raft_index next = view_u64(reply, "next");
     if (next == 0) {
         next = view_u64(reply, "compacted");
     }
-    s->from = max_u64(s->from, next);
+    s->next_index = max_u64(s->next_index, next);
     s->pending = true;
     const struct conversion conversion = {.account = http_account(s->call),
                                           .input = reply,
@@ -282,7 +282,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         }
         begin_stream(s);
     }
-    send_reply(s, reply->result);
+    convert_reply(s, reply->result);
 }
 
 static void on_barrier(void *ctx, const struct node_reply *reply)
@@ -293,13 +293,13 @@ static void on_barrier(void *ctx, const struct node_reply *reply)
     } else if (reply->err != ERR_OK) {
         reject_stream(s, reply);
     } else {
-        s->from = view_as_u64(reply->result) + 1;
-        fetch_changes(s);
+        s->next_index = view_as_u64(reply->result) + 1;
+        poll_changes(s);
     }
 }
 
 /* Starts a stream after the last committed entry, so that it omits changes from log replay. */
-static void fetch_after_replay(struct stream *s)
+static void poll_after_replay(struct stream *s)
 {
     struct buffer params = {0};
     write_array(&params, 0);
@@ -309,12 +309,28 @@ static void fetch_after_replay(struct stream *s)
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
+/* Replaces *from, which holds the parameter from_index, if the client resumes a stream. A browser
+ * reconnects with its original parameters, so the ID takes precedence. A client that has seen no
+ * event has an empty ID. On failure, sends an error response and returns false. */
+static bool parse_last_event_id(struct http_call *call, raft_index *from)
+{
+    const char *id = http_header(call, "Last-Event-ID");
+    if (id == NULL || *id == 0) {
+        return true;
+    }
+    raft_index last_seen;
+    if (!daemon_http_parse_number(call, "Last-Event-ID", id, &last_seen)) {
+        return false;
+    }
+    *from = last_seen + 1;
+    return true;
+}
+
 void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
                            const struct http_request *request)
 {
     char prefix[HTTP_VALUE_BYTES_MAX] = "";
-    const char *last_event_id = http_header(call, "Last-Event-ID");
-    raft_index next_index = node_last_applied(d->node) + 1, from = NO_START;
+    raft_index from = NO_START;
     if (!daemon_http_number(call, request, "from_index", &from)) {
         return;
     }
@@ -323,26 +339,21 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         http_fail(call, 400, ERR_INVALID, "prefix exceeds the maximum key length");
         return;
     }
-    /* A browser reconnects with the original from_index, so the ID takes precedence. A client that
-     * has seen no event has an empty ID. */
-    if (last_event_id != NULL && *last_event_id != 0) {
-        if (!daemon_http_parse_number(call, "Last-Event-ID", last_event_id, &from)) {
-            return;
-        }
-        from++;
+    if (!parse_last_event_id(call, &from)) {
+        return;
     }
     bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
     if (from == NO_START) {
-        from = next_index;
+        from = node_last_applied(d->node) + 1;
     }
     struct stream *s = NEW(struct stream);
     *s = (struct stream){
-        .owner = d, .call = call, .prefix = alloc_string(prefix), .from = from > 0 ? from : 1};
+        .owner = d, .call = call, .prefix = alloc_string(prefix), .next_index = max_u64(from, 1)};
     LIST_INSERT_HEAD(&d->streams, s, link);
     if (awaits_replay) {
-        fetch_after_replay(s);
+        poll_after_replay(s);
     } else {
-        fetch_changes(s);
+        poll_changes(s);
     }
 }
 

@@ -41,11 +41,11 @@ struct route_request {
     struct daemon_stream_auth auth;
     bool is_audit_deferred; /* The response decides whether a token counts as refused. */
     enum {
-        RESPONSE_UNLINKED,  /* an ordinary response, or one that has not begun or has ended */
+        RESPONSE_ORDINARY,  /* sent in one piece; also before and after the other states */
         RESPONSE_DEFERRED,  /* the script waits without a time limit, and nothing has been sent */
         RESPONSE_STREAMING, /* the head has been sent */
     } response;
-    LIST_ENTRY(route_request) link; /* in daemon_routes.streams */
+    LIST_ENTRY(route_request) link; /* in daemon_routes.streams, unless RESPONSE_ORDINARY */
     size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
 };
 
@@ -173,6 +173,18 @@ static void audit_credentials(const struct route_request *request)
     }
 }
 
+/* Credentials that match no user belong in the audit trail. A public route may accept tokens of its
+ * own, so a token is recorded only if the script refuses it too; see send_response(). A script
+ * cannot examine a certificate, so that is recorded at once. */
+static void audit_now_or_later(struct route_request *request)
+{
+    if (daemon_access_uses_certificate(http_credentials(request->call))) {
+        audit_credentials(request);
+    } else {
+        request->is_audit_deferred = true;
+    }
+}
+
 static void send_response(struct route_request *request)
 {
     struct http_reply reply;
@@ -218,9 +230,9 @@ static void on_disconnect(void *ctx, struct http_call *call)
 
 static void unlink_stream(struct route_request *request)
 {
-    if (request->response != RESPONSE_UNLINKED) {
+    if (request->response != RESPONSE_ORDINARY) {
         LIST_REMOVE(request, link);
-        request->response = RESPONSE_UNLINKED;
+        request->response = RESPONSE_ORDINARY;
     }
 }
 
@@ -283,6 +295,14 @@ static void begin_stream(struct route_request *request, struct bytes head)
     buffer_close(&type);
 }
 
+static void defer_response(struct route_request *request)
+{
+    if (admit_stream(request, true)) {
+        request->response = RESPONSE_DEFERRED;
+        http_defer(request->call);
+    }
+}
+
 /* Aborts the stream if its user's permissions changed, so that no newer data leaks. */
 static void revalidate_stream(struct route_request *request)
 {
@@ -303,7 +323,7 @@ static void send_chunks(struct route_request *request, struct bytes chunks)
     }
     while (reader_left(&r) > 0 && request->call != NULL) {
         struct bytes chunk = read_bin(&r, UINT32_MAX);
-        if (request->response == RESPONSE_UNLINKED) {
+        if (request->response == RESPONSE_ORDINARY) {
             begin_stream(request, chunk);
         } else if (http_stream_write(request->call, chunk)) {
             request->sent_bytes += chunk.size;
@@ -366,34 +386,48 @@ static void finish_response(struct route_request *request)
     }
 }
 
-/* Acts on everything that the script has stored in the request since the previous call. */
-static void on_reply(void *ctx, struct mailbox_item *item_take)
+/* What the script has stored in a request since the loop last looked. See struct route_request. */
+struct script_output {
+    bool done, wants_message, wants_deferral;
+    struct buffer chunks;
+};
+
+/* Moves the output out of a request that the mailbox has delivered, and thereby unregistered.
+ * Unless the script is done, registers the request again so that it can be posted once more. */
+static struct script_output take_output(struct daemon_routes *d, struct route_request *request)
 {
-    struct daemon_routes *d = ctx;
-    struct route_request *request = (struct route_request *)item_take;
     pthread_mutex_lock(&request->lock);
-    bool done = request->done, wants_message = request->wants_message;
-    bool wants_deferral = request->wants_deferral;
-    request->wants_message = request->wants_deferral = false;
-    struct buffer chunks = request->chunks;
+    const struct script_output output = {.done = request->done,
+                                         .wants_message = request->wants_message,
+                                         .wants_deferral = request->wants_deferral,
+                                         .chunks = request->chunks};
+    request->wants_message = false;
+    request->wants_deferral = false;
     request->chunks = (struct buffer){0};
-    if (!done) { /* The mailbox has unregistered the request, but the script will post it again. */
+    if (!output.done) {
         mailbox_register(d->replies, &request->item);
         request->posted = false;
     }
     pthread_mutex_unlock(&request->lock);
-    budget_subtract(request->account, chunks.size); /* The connection takes over the charge. */
-    send_chunks(request, buffer_bytes(&chunks));
-    buffer_close(&chunks);
-    if (wants_message && request->response == RESPONSE_STREAMING) {
+    return output;
+}
+
+static void on_reply(void *ctx, struct mailbox_item *item_take)
+{
+    struct route_request *request = (struct route_request *)item_take;
+    struct script_output output = take_output(ctx, request);
+    /* The connection takes over the charge. */
+    budget_subtract(request->account, output.chunks.size);
+    send_chunks(request, buffer_bytes(&output.chunks));
+    buffer_close(&output.chunks);
+    if (output.wants_message && request->response == RESPONSE_STREAMING) {
         http_stream_receive(request->call, on_messages);
     }
-    if (done) {
+    if (output.done) {
         finish_response(request);
         free_request(request);
-    } else if (wants_deferral && admit_stream(request, true)) {
-        request->response = RESPONSE_DEFERRED;
-        http_defer(request->call);
+    } else if (output.wants_deferral) {
+        defer_response(request);
     }
 }
 
@@ -468,14 +502,9 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     request->call = call;
     request->account = http_account(call);
     request->auth = daemon_access_stream_auth(d->access, user);
-    /* Credentials that match no user belong in the audit trail, and for gRPC the listener records
-     * them. A public route may accept tokens of its own, so a token is recorded only if the script
-     * refuses it too. A script cannot examine a certificate, so that is recorded at once. */
-    if (user->name.size == 0 && http->method != HTTP_GRPC) {
-        request->is_audit_deferred = !daemon_access_uses_certificate(http_credentials(call));
-        if (!request->is_audit_deferred) {
-            audit_credentials(request);
-        }
+    const bool matches_no_user = user->name.size == 0;
+    if (matches_no_user && http->method != HTTP_GRPC) { /* The listener audits gRPC calls. */
+        audit_now_or_later(request);
     }
     pthread_mutex_init(&request->lock, NULL);
     mailbox_register(d->replies, &request->item);

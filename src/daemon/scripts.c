@@ -24,7 +24,9 @@
 #include "os/worker.h"
 #include "script/script.h"
 
-enum { REQUESTS_QUEUED_MAX = 1 << 16 }; /* exceeds the host's limit on pending requests */
+#define FILES_DIR "files" /* holds the files of scripts, within the data directory */
+
+enum { QUEUED_MAX = 1 << 16 }; /* exceeds the host's limit on pending requests */
 
 /* Environment that lets child processes call this node: "$MOONKEEPER_PROGRAM" kv get x. */
 struct child_env {
@@ -161,11 +163,11 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
                                                         .ctx = ctx});
 }
 
-/* ---- processes, HTTP and files --------------------------------------------------------------- */
+/* ---- services: processes, network and files -------------------------------------------------- */
 
 /* Runs on an I/O worker thread. */
-static void on_reply(void *ctx, uint64_t call, enum err err, const char *message,
-                     struct slice result_take)
+static void on_service_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                             struct slice result_take)
 {
     struct daemon_scripts *s = ctx;
     script_host_reply(s->host, call, err, message, result_take);
@@ -178,7 +180,7 @@ static enum err open_processes(struct daemon_scripts *s, const struct daemon_scr
         .log = o->log,
         .page = o->page,
         .blocked_calls = s->blocked_calls,
-        .reply = on_reply,
+        .reply = on_service_reply,
         .ctx = s,
     };
     return processes_open(&options, &s->processes, errmsg);
@@ -186,17 +188,19 @@ static enum err open_processes(struct daemon_scripts *s, const struct daemon_scr
 
 static void open_network(struct daemon_scripts *s, const struct daemon_scripts_options *o)
 {
-    s->http = http_calls_new(&(struct http_calls_options){
-        .agent = "moonkeeper/" MK_VERSION,
-        .override = o->http_override,
-        .blocked_calls = s->blocked_calls,
-        .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
-        .reply = on_reply,
-        .ctx = s});
+    s->http =
+        http_calls_new(&(struct http_calls_options){.agent = "moonkeeper/" MK_VERSION,
+                                                    .override = o->http_override,
+                                                    .blocked_calls = s->blocked_calls,
+                                                    .proxies = {.http = o->config->http_proxy,
+                                                                .https = o->config->https_proxy,
+                                                                .no_proxy = o->config->no_proxy},
+                                                    .reply = on_service_reply,
+                                                    .ctx = s});
     s->sockets =
         script_sockets_new(&(struct script_sockets_options){.sockets_max = o->sockets_max,
                                                             .blocked_calls = s->blocked_calls,
-                                                            .reply = on_reply,
+                                                            .reply = on_service_reply,
                                                             .ctx = s});
 }
 
@@ -234,20 +238,22 @@ static void build_child_env(struct child_env *env, const struct config *config)
     env->environment[1] = env->endpoints;
 }
 
-/* Script files are stored in the node's data directory. */
 static void open_files(struct daemon_scripts *s)
 {
     struct buffer dir = {0};
-    buffer_add_format(&dir, "%s/files", s->data_dir);
-    s->files = script_files_new(&(struct script_files_options){
-        .dir = buffer_text(&dir), .blocked_calls = s->blocked_calls, .reply = on_reply, .ctx = s});
+    buffer_add_format(&dir, "%s/" FILES_DIR, s->data_dir);
+    s->files = script_files_new(&(struct script_files_options){.dir = buffer_text(&dir),
+                                                               .blocked_calls = s->blocked_calls,
+                                                               .reply = on_service_reply,
+                                                               .ctx = s});
     buffer_close(&dir);
 }
 
 static bool has_saved_file(const char *data_dir, const char *prefix, const char *name)
 {
     struct buffer path = {0};
-    buffer_add_format(&path, "%s/files/" SCRIPT_SAVED_APPS_DIR "%s%s", data_dir, prefix, name);
+    buffer_add_format(&path, "%s/" FILES_DIR "/" SCRIPT_SAVED_APPS_DIR "%s%s", data_dir, prefix,
+                      name);
     bool exists = access(buffer_text(&path), R_OK) == 0;
     buffer_close(&path);
     return exists;
@@ -312,8 +318,8 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->loop = o->loop;
     s->clock = o->clock;
     s->data_dir = config->data_dir;
-    queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
-    queue_init(&s->events, REQUESTS_QUEUED_MAX, wake_loop, s);
+    queue_init(&s->requests, QUEUED_MAX, wake_loop, s);
+    queue_init(&s->events, QUEUED_MAX, wake_loop, s);
     s->on_event = o->on_event;
     s->ctx = o->ctx;
     s->blocked_calls = blocked_calls_new(o->clock);
