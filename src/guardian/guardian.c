@@ -46,6 +46,8 @@ enum {
     NO_CORE = 1,
 };
 
+#define START_ON_SIGHUP UINT64_MAX
+
 /* Positions in the poll set. The sockets of the exit notices follow the fixed descriptors. */
 enum { FD_SIGNALS, FD_WAKE, FD_ALARM, FDS_FIXED };
 
@@ -61,8 +63,8 @@ struct guardian {
     pid_t node;          /* 0 if not running. */
     bool is_node_paused; /* Stopped by a signal such as SIGSTOP. */
     uint64_t started_us;
-    uint64_t start_due_us; /* Time of the next restart; UINT64_MAX: after SIGHUP. */
-    uint64_t delay_us;     /* Current backoff. */
+    uint64_t start_due_us; /* Time of the next restart, or START_ON_SIGHUP. */
+    uint64_t backoff_us;
     uint8_t secret[EXIT_PROOF_SECRET_BYTES]; /* Secret of the running node's exit proof. */
 
     struct exit_notices *notices;
@@ -77,7 +79,7 @@ struct guardian {
     bool killed_for_hang;     /* See kill_if_hung(). */
     bool killed_by_watchdog;
 
-    bool done; /* No further node process is started; see should_exit(). */
+    bool is_exiting; /* No further node process is started; see should_exit(). */
     int exit_status;
 };
 
@@ -145,7 +147,7 @@ static void start_node(struct guardian *g)
     g->started_us = now_us();
     if (child < 0) {
         log_error(g->options->log, "cannot fork the node", log_text("err", strerror(errno)));
-        g->start_due_us = g->started_us + backoff_next(&g->delay_us, 0);
+        g->start_due_us = g->started_us + backoff_next(&g->backoff_us, 0);
         return;
     }
     g->node = child;
@@ -251,7 +253,7 @@ static bool can_outlive_node(void *ctx, pid_t pid)
 
 /* Kills and reaps the node's orphaned descendants, without waiting for the memory holder or cleanup
  * commands. Returns false on timeout, in which case the exit proof must not be sent. */
-static bool kill_orphans(struct guardian *g)
+static bool kill_and_reap_orphans(struct guardian *g)
 {
     uint64_t deadline_us = now_us() + REAP_TIMEOUT_US;
     kill_descendants(g);
@@ -283,7 +285,7 @@ static bool kill_orphans(struct guardian *g)
 
 struct orphan_search {
     struct guardian *guardian;
-    pid_t found; /* A survivor, GUARDIAN_PID_OF_RUNNER, or 0. */
+    pid_t found; /* An orphan, GUARDIAN_PID_OF_RUNNER, or 0. */
 };
 
 /* Replaces a supervisor that has been found with one of its descendants. */
@@ -295,9 +297,9 @@ static void note_descendant(void *ctx, pid_t pid)
     }
 }
 
-/* Records a child as the survivor to report, unless it is expected to run. An operator will kill
+/* Records a child as the orphan to report, unless it is expected to run. An operator will kill
  * the reported process, so this avoids naming a supervisor or proxy, whose death would only hide
- * the survivor. */
+ * the orphan. */
 static void note_orphan(void *ctx, pid_t pid)
 {
     struct orphan_search *search = ctx;
@@ -309,7 +311,7 @@ static void note_orphan(void *ctx, pid_t pid)
     }
 }
 
-/* Lets the current node report the survivors of its predecessors for as long as they run. */
+/* Lets the current node report the orphans of its predecessors for as long as they run. */
 static void publish_orphan(struct guardian *g)
 {
     struct orphan_search search = {.guardian = g};
@@ -324,7 +326,7 @@ static void publish_orphan(struct guardian *g)
 }
 
 /* Sends a proof to the peers, and leaves it in the page for this host's own node. */
-static void reveal(struct guardian *g, const struct exit_proof *proof)
+static void reveal_proof(struct guardian *g, const struct exit_proof *proof)
 {
     exit_notices_send(g->notices, proof, now_us(), EXIT_PROOF_RETRY_US);
     guardian_page_reveal(g->page, proof->secret);
@@ -332,9 +334,9 @@ static void reveal(struct guardian *g, const struct exit_proof *proof)
 
 /* Kills the descendants of the exited node, and sets has_orphans if any may have survived. The
  * proof is sent only if none has. */
-static void send_exit_proof(struct guardian *g)
+static void kill_orphans_and_send_proof(struct guardian *g)
 {
-    const bool are_reaped = kill_orphans(g);
+    const bool are_reaped = kill_and_reap_orphans(g);
     const bool are_settled = proxies_settle(g->page);
     g->has_orphans = !are_reaped || !are_settled;
     if (g->has_orphans) {
@@ -344,7 +346,7 @@ static void send_exit_proof(struct guardian *g)
     }
     struct exit_proof proof = {.id = g->page->node_id};
     memcpy(proof.secret, g->secret, sizeof proof.secret);
-    reveal(g, &proof);
+    reveal_proof(g, &proof);
 }
 
 /* Releases the leases whose cleanup has succeeded. The others are left to expire. */
@@ -358,21 +360,21 @@ static void send_cleanup_proofs(struct guardian *g)
                 g->options->log,
                 "a cleanup command failed after the node exited; perform the cleanup manually");
         } else if (!g->has_orphans) {
-            reveal(g, &proof);
+            reveal_proof(g, &proof);
         }
     }
 }
 
 static void request_exit(struct guardian *g, int exit_status)
 {
-    g->done = true;
+    g->is_exiting = true;
     g->exit_status = exit_status;
 }
 
 static void schedule_restart(struct guardian *g, int status)
 {
     uint64_t now = now_us();
-    uint64_t delay_us = backoff_next(&g->delay_us, now - g->started_us);
+    uint64_t delay_us = backoff_next(&g->backoff_us, now - g->started_us);
     g->start_due_us = now + delay_us;
     if (WIFSIGNALED(status)) {
         const char *name = sigabbrev_np(WTERMSIG(status)); /* NULL for a real-time signal */
@@ -396,21 +398,27 @@ static void forget_node(struct guardian *g)
     }
 }
 
+/* A node that has exited by itself is not restarted after a shutdown or a storage failure. The same
+ * applies if no node has ever become ready, because the startup error would recur. */
+static bool is_final_exit(const struct guardian *g, int status)
+{
+    if (!WIFEXITED(status)) {
+        return false;
+    }
+    const int code = WEXITSTATUS(status);
+    return code == EXIT_SUCCESS || code == EXIT_STORAGE || !g->ever_ready;
+}
+
 static void restart_or_exit(struct guardian *g, int status)
 {
     crashes_report_exit(g->page, status, g->killed_for_hang || g->killed_by_watchdog,
                         g->options->log);
-    bool exited = WIFEXITED(status);
-    int exit_status = exited ? WEXITSTATUS(status) : EXIT_FAILURE;
+    int exit_status = WIFEXITED(status) ? WEXITSTATUS(status) : EXIT_FAILURE;
     uint32_t next = atomic_load(&g->page->next);
-    /* A node that has exited by itself is not restarted after a shutdown or a storage failure. The
-     * same applies if no node has ever become ready, because the startup error would recur. */
-    bool is_final =
-        exited && (exit_status == EXIT_SUCCESS || exit_status == EXIT_STORAGE || !g->ever_ready);
-    if (is_final || next == GUARDIAN_EXIT || g->stop_requests > 0) {
+    if (is_final_exit(g, status) || next == GUARDIAN_EXIT || g->stop_requests > 0) {
         request_exit(g, exit_status);
     } else if (g->options->manual_restart) {
-        g->start_due_us = UINT64_MAX;
+        g->start_due_us = START_ON_SIGHUP;
     } else {
         schedule_restart(g, status);
     }
@@ -419,7 +427,7 @@ static void restart_or_exit(struct guardian *g, int status)
 static void on_node_exit(struct guardian *g, int status)
 {
     forget_node(g);
-    send_exit_proof(g); /* The failover does not wait for the report. */
+    kill_orphans_and_send_proof(g); /* The failover does not wait for the report. */
     restart_or_exit(g, status);
 }
 
@@ -505,8 +513,23 @@ static void extend_stop_timeout(struct guardian *g, uint64_t now)
     }
 }
 
+/* Treats the node as exited although it cannot be reaped. It will run no more code, but the system
+ * call of its blocked thread may yet take effect, so no proof is sent. */
+static void abandon_node(struct guardian *g, uint64_t now)
+{
+    log_warn(g->options->log, "node has exited, but one of its threads is blocked in the kernel",
+             log_i64("pid", g->node));
+    forget_node(g);
+    /* The supervisors remain children of the blocked thread. They have seen their sockets close,
+     * and run the cleanup commands, but their outcome is unknown here. */
+    g->has_orphans = true;
+    cleanups_adopt(&g->cleanups, g->page, now);
+    (void)proxies_settle(g->page);
+    restart_or_exit(g, g->page->wait_status);
+}
+
 /* A thread that waits for a hung mount can survive the exit of its process, which then cannot be
- * reaped. It will run no more code, but its system call may yet take effect, so no proof is sent. */
+ * reaped. Abandons such a node after REAP_TIMEOUT_US. */
 static void abandon_if_blocked(struct guardian *g, uint64_t now)
 {
     if (g->node == 0 || !process_has_main_thread_exited(g->node)) {
@@ -521,23 +544,14 @@ static void abandon_if_blocked(struct guardian *g, uint64_t now)
     if (g->zombie_since_us == 0) {
         g->zombie_since_us = now;
     } else if (now - g->zombie_since_us > REAP_TIMEOUT_US) {
-        log_warn(g->options->log,
-                 "node has exited, but one of its threads is blocked in the kernel",
-                 log_i64("pid", g->node));
-        forget_node(g);
-        /* The supervisors remain children of the blocked thread. They have seen their sockets close,
-         * and run the cleanup commands, but their outcome is unknown here. */
-        g->has_orphans = true;
-        cleanups_adopt(&g->cleanups, g->page, now);
-        (void)proxies_settle(g->page);
-        restart_or_exit(g, g->page->wait_status);
+        abandon_node(g, now);
     }
 }
 
 /* The guardian waits for cleanup commands, which a service manager would otherwise kill. */
 static bool should_exit(const struct guardian *g)
 {
-    return g->done && (g->cleanups.count == 0 || g->stop_requests > 1);
+    return g->is_exiting && (g->cleanups.count == 0 || g->stop_requests > 1);
 }
 
 static void handle_signals(struct guardian *g)
@@ -566,7 +580,7 @@ static void handle_signals(struct guardian *g)
 /* A restart waits until the previous memory holder has released its memory. */
 static bool can_start(const struct guardian *g)
 {
-    return !g->done && g->node == 0 && g->page->memory_holder == 0;
+    return !g->is_exiting && g->node == 0 && g->page->memory_holder == 0;
 }
 
 static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
@@ -626,7 +640,7 @@ static void run_once(struct guardian *g)
 
 /* ---- setting up ----------------------------------------------------------------------------- */
 
-static enum err open_signals(struct guardian *g, struct errmsg *errmsg)
+static enum err open_event_sources(struct guardian *g, struct errmsg *errmsg)
 {
     sigset_t set;
     sigemptyset(&set);
@@ -652,7 +666,7 @@ static enum err guardian_init(struct guardian *g, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    e = open_signals(g, errmsg);
+    e = open_event_sources(g, errmsg);
     if (e != ERR_OK) {
         return e;
     }
