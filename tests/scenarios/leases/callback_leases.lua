@@ -208,6 +208,27 @@ t.it("a callback fails if the end of the work stops its program [slow]", functio
   t.eq(app.list_notes(c)[2], "fenced")
 end)
 
+t.it("a loop of timed waits ends if the work has ended before the last on_output [slow]", function()
+  local source = [[
+    local singleton = mk.singleton("s", function()
+      mk.health.monitor(function()
+        local process = mk.exec.spawn({ "talk" }, { on_output = idle })
+        mk.task.sleep(50)
+        mk.emit "my.stop"
+        mk.task.sleep(200)
+        note(select(2, pcall(function()
+          while not process:wait(10) do note "waiting" mk.task.sleep(100) end
+        end)).code)
+        return {}
+      end)
+      idle()
+    end)
+    mk.on("my.stop", function() singleton:stop() end)]]
+  local c <close> = app.start(source, { talk = { stdout = "text\n", run_ms = 10 } })
+  c:run_for(500)
+  t.eq(app.list_notes(c), { "waiting", "fenced" })
+end)
+
 t.it("a planned handover of on_output's program is no error [slow]", function()
   local body = "mk.exec.run({ 'server' }, { on_output = function() mk.exec.run { 'work' } end })"
   local c <close> = start(WORK.while_leader, body, 3)

@@ -165,6 +165,16 @@ check(
 )
 
 check(
+  "wait returns an error of on_output once, and a later wait with a time limit raises it",
+  [[local process = mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
+  note(select(2, process:wait(1)).code)
+  note(select(2, process:wait(100)))
+  note { pcall(process.wait, process, 100) }
+  note(select(2, process:wait()))]],
+  { "timeout", "full", { false, "full" }, "full" }
+)
+
+check(
   "wait does not spend the time of a deferred function on on_output [slow]",
   [[note(mk.task.scope(function()
     local function store() mk.task.sleep(7000) note "stored" end

@@ -62,6 +62,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
+---@field has_returned_error boolean? True once Process:wait() has returned `stop_error` or `output_error`.
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer? Amount of output to keep for Process:tail().
 ---@field recent string? Last tail_bytes of both streams.
@@ -258,10 +259,16 @@ function Process:wait(ms)
     process.wait_for_output(self, math.max(0, math.min(until_ms - core.now_ms(), ON_OUTPUT_MS)))
   end
   local output_error = receive_output_error(self)
-  if self.stop_error or output_error then
-    return nil, self.stop_error or output_error -- The program may have exited with code 0.
+  local err = self.stop_error or output_error -- The program may have exited with code 0.
+  if not err then
+    return get_status(self)
   end
-  return get_status(self)
+  -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end.
+  if ms and self.has_returned_error then
+    error(err, 0)
+  end
+  self.has_returned_error = true
+  return nil, err
 end
 
 -- Sends a signal to the processes that stop_scope selects. KILL is sent to all descendants.
