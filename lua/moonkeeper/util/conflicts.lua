@@ -1,7 +1,12 @@
 -- Tells a lost compare-and-set from the conflict of a write that has been repeated.
 --
--- A subscription can deliver a batch twice. A write that requires version 0, or the version of a change in
--- the batch, then conflicts with its own first attempt. Any other conflict is a *lost update*.
+-- A subscription can deliver a batch twice. A write then conflicts with its own first attempt if it requires
+-- version 0, or the version that a change in the batch has given to its key. Any other conflict is a *lost
+-- update*.
+--
+-- All keys of a transaction get the same version, so a handler may also require a change's version of another
+-- key. If it has read that version from the key, its update is lost, and its next call reads a newer one. If
+-- the next call requires the same version again, the handler has taken it from the change.
 local core = require "moonkeeper.core"
 
 local WEAK_KEYS = { __mode = "k" }
@@ -9,8 +14,18 @@ local NONE = {}
 
 local conflicts = {}
 
+---@class conflicts.Batch One call of a subscription's handler.
+---@field versions table<integer, true> The versions of its changes.
+---@field changes table<string, true> The same with their keys; see name_version().
+---@field first_conflicts table<string, conflicts.Batch> The call in which each version of a key has
+--- first caused a conflict. All calls for the batch share this table.
+
 local required_versions = setmetatable({}, WEAK_KEYS) -- by error, what its write has required of the key
-local batches = setmetatable({}, WEAK_KEYS) -- by the task of a subscription's call, its set of versions
+local batches = setmetatable({}, WEAK_KEYS) ---@type table<mk.Task, conflicts.Batch>
+
+local function name_version(key, version)
+  return ("%s "):format(version) .. (key or "")
+end
 
 local function get_list(value)
   return type(value) == "table" and value or NONE
@@ -50,19 +65,42 @@ end
 
 --- Takes the error of a command of the key-value store, and remembers its cause if it is a conflict.
 function conflicts.note(args, err)
-  if err.code == "conflict" then
-    required_versions[err] = {}
-    add_versions(required_versions[err], args, err.key)
+  if err.code ~= "conflict" then
+    return
+  end
+  required_versions[err] = {}
+  add_versions(required_versions[err], args, err.key)
+  local batch = core.lookup_inherited(batches)
+  for _, version in ipairs(required_versions[err]) do
+    if batch and batch.versions[version] then
+      local name = name_version(err.key, version)
+      batch.first_conflicts[name] = batch.first_conflicts[name] or batch
+    end
   end
 end
 
 --- Declares that the current task and its descendants handle these items of a backlog.
-function conflicts.begin_batch(items)
-  local versions = {}
+---@param first_conflicts table Empty for the first call, and the same table when the call is repeated.
+function conflicts.begin_batch(items, first_conflicts)
+  local batch = { versions = {}, changes = {}, first_conflicts = first_conflicts }
   for _, item in ipairs(items) do
-    versions[item.index] = true
+    batch.versions[item.index] = true
+    batch.changes[name_version(item.key, item.index)] = true
   end
-  batches[core.current()] = versions
+  batches[core.current()] = batch
+end
+
+-- Returns true if a version that a write has required of `key` comes from a change in the batch.
+local function is_from_change(batch, key, version)
+  if not batch or not batch.versions[version] then
+    return false
+  elseif not key then -- The error of a comparison over a range names no key.
+    return true
+  end
+  local name = name_version(key, version)
+  local first = batch.first_conflicts[name]
+  local is_required_again = first ~= nil and first ~= batch
+  return batch.changes[name] or is_required_again
 end
 
 --- Returns true for a `conflict` that a repeated delivery cannot explain. A conflict that note() has not seen
@@ -77,7 +115,7 @@ function conflicts.is_lost_update(err)
   end
   -- The error does not say which condition on its key has failed, so each must be explained.
   for _, version in ipairs(required_versions[err]) do
-    if version ~= 0 and not (batch and batch[version]) then
+    if version ~= 0 and not is_from_change(batch, err.key, version) then
       return true
     end
   end

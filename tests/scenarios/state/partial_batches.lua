@@ -143,12 +143,18 @@ local WRITES = {
     "mk.kv.txn({}, { compare = { { key = 'old', version = 1 } }, "
       .. "otherwise = { { op = 'delete', key = 'old', if_version = 0 } } })",
     "mk.task.with_timeout(1000, mk.kv.set, 'old', 1, { if_version = 0 })",
-    "mk.task.map({ 0, change.version }, 2, set_old)",
+    "mk.kv.txn({ { op = 'set', key = 'old', value = 1 } }, "
+      .. "{ compare = { { key = change.key, version = change.version } } })",
+    "mk.kv.txn({}, { compare = { { prefix = change.key, version = change.version } } })",
+    "mk.task.map({ { 'old', 0 }, { change.key, change.version } }, 2, "
+      .. "function(w) return mk.kv.set(w[1], 1, { if_version = w[2] }) end)",
     "mk.kv.txn({}, { compare = { { key = 'old', version = 1 } }, otherwise = {} })",
   },
   repeated = {
     "mk.kv.set('old', 1, { if_version = 1 })",
     "mk.kv.delete('old', { if_version = 1 })",
+    "mk.kv.set('old', 1, { if_version = change.version })",
+    "mk.kv.txn({}, { compare = { { key = 'old', version = change.version } } })",
     "mk.kv.txn({}, { compare = { { key = 'new', version = 0 }, { key = 'old', version = 1 } } })",
     "mk.kv.txn({}, { compare = { { key = 'old', value = 2 } } })",
     "mk.kv.txn({}, { compare = { { key = 'new', op = '>', version = 0 } } })",
@@ -187,6 +193,37 @@ for outcome, writes in pairs(WRITES) do
     t.eq(app.list_notes(c), expected)
   end)
 end
+
+-- Writes in/1, in/2 and the key "sibling" in one transaction, so that they have the same version.
+local function start_with_sibling(handle)
+  local source = "mk.kv.subscribe('s', 'in/', function(batch) return mk.task.map(batch, 2, %s) end)"
+  local c = app.start(source:format(handle))
+  local ops = {}
+  for i, key in ipairs { "sibling", "in/1", "in/2" } do
+    ops[i] = { op = "set", key = key, value = {} }
+  end
+  t.ok(c:propose("kv", "txn", { ops = ops }))
+  c:run_for(1000)
+  return c
+end
+
+t.it("an update is not lost because its key has the version of the batch [slow]", function()
+  local c <close> = start_with_sibling [[function(change)
+    local seen, _, record = mk.kv.get "sibling"
+    if seen[change.key] then return end
+    seen[change.key] = true
+    return mk.kv.set("sibling", seen, { if_version = record.version })
+  end]]
+  t.eq(t.ok(c:query("kv", "get", { key = "sibling" })).value, { ["in/1"] = true, ["in/2"] = true })
+end)
+
+t.it("a handler that requires a change's version of another key is not blocked [slow]", function()
+  local c <close> = start_with_sibling [[function(change)
+    note(change.key)
+    return mk.kv.set("sibling", "done", { if_version = change.version })
+  end]]
+  t.eq(list_handled(c), "1 2 1 2")
+end)
 
 t.it("a conflict that keeps failing a subscription names the remedy [slow]", function()
   local handler = "function() return mk.kv.delete('in/0', { if_version = 1 }) end"

@@ -134,6 +134,7 @@ end
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
 ---@field next_change integer? Position in the current transaction, if each of its changes is a call.
+---@field first_conflicts table? State of util/conflicts.lua for the current batch.
 local Consumer = {}
 Consumer.__index = Consumer
 
@@ -201,7 +202,7 @@ function Consumer:call_handler(items, is_partial)
       self.detector:receive(item.key, item.index)
     end
   end
-  conflicts.begin_batch(items)
+  conflicts.begin_batch(items, self.first_conflicts)
   local result, err = self.handler(changes, self.lead)
   if getmetatable(result) == Retry then
     return result
@@ -266,6 +267,7 @@ function Consumer:deliver_batch()
   local pause_ms = self.settings.retry_ms
   local failing_since_ms
   self.next_change = nil
+  self.first_conflicts = {}
   while true do
     local batch, err = self:read_batch(limit)
     if not batch then
