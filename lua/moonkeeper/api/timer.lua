@@ -71,7 +71,7 @@ local function run_ticks(self, tick_ms, ms, call)
   end
 end
 
--- In both kinds of timer, call() runs fn in a new task and waits for it. An error in fn is reported, and
+-- Both kinds of timer run fn in a new task and wait for it. An error in fn is reported, and
 -- fails the work that owns the timer. Without such work, the timer continues.
 local function run_plain(self, ms, fn)
   run_ticks(self, core.now_ms() + ms, ms, callback.periodic("timer", fn))
@@ -84,12 +84,27 @@ local function run_durable(self, ms, fn, name, holder)
   record:preserve_cluster_time()
   local elapsed_ms = record:open()
   local left_ms = math.max(0, ms - elapsed_ms)
-  local call = callback.periodic("timer", fn)
+  local call -- the task of the call whose outcome has yet to be stored
+  local function store_failure()
+    local outcome = call and core.outcome(call)
+    if outcome == "failed" then
+      record:store_failure(core.health.describe_error(select(2, call:join()), call))
+    elseif outcome == "canceled" and core.call_failed() then -- Any other cancellation is no failure.
+      record:store_failure "one of its tasks has failed"
+    end
+  end
+  core.defer(store_failure) -- A failed call normally ends the work, which cancels this task.
   run_ticks(self, core.now_ms() + left_ms, ms, function()
     local start_ms = core.cluster_time_ms()
-    if call() then
+    core.begin_call()
+    call = core.spawn_named("timer", callback.call, fn)
+    core.wait_task(call)
+    if core.failed(call) then
+      store_failure()
+    else
       record:store(start_ms)
     end
+    call = nil
   end)
 end
 

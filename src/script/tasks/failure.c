@@ -391,10 +391,11 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     }
     char text[FAILURE_TEXT_BYTES];
     message = failure_describe(task, message, text);
-    /* Failing the owner cancels this task too. That must precede dead_tasks_add(), so that the task
-     * is not listed as dead while its owner is restarted. */
-    fail_owner(L, task, index);
+    /* Failing the owner cancels this task too. That must follow fail_call(), which would excuse the
+     * task, and precede dead_tasks_add(), so that the task is not listed as dead while its owner is
+     * restarted. */
     fail_call(task);
+    fail_owner(L, task, index);
     if (task_has(task, TRAIT_STARTS_APP)) {
         app_mark_failed(task->app, message, traceback);
     }

@@ -101,6 +101,102 @@ t.it("repeats a call that has failed or was interrupted", function()
   expect_calls { 30, 31, 36, 66 }
 end, LONG)
 
+-- Returns the number of nodes that report the timer's function as an error.
+local function count_reports()
+  local count = 0
+  for _, node in ipairs(c:nodes()) do
+    for _, problem in ipairs(t.ok(node:status()).problems) do
+      if problem.code == "hook_failing" and problem.cause:find "exited with code 1" then
+        count = count + 1
+      end
+    end
+  end
+  return count
+end
+
+-- Returns once the second of the calls, which fail after 15 s each, has failed.
+local function start_failing(work)
+  start(work, 5)
+  c:allow_errors "exited with code 1"
+  c:program("send", { run_ms = 15000, code = 1 })
+  run_until_second(30)
+  t.eq(count_reports(), 0, "one failure is no error")
+  run_until_second(42)
+  return c
+end
+
+for _, work in ipairs { "while_leader", "singleton" } do
+  t.it(("in mk.%s reports slow failures until a call succeeds [slow]"):format(work), function()
+    local _ <close> = start_failing(work)
+    for _ = 1, 160 do
+      t.gt(count_reports(), 0)
+      c:run_for(250)
+    end
+    c:program("send", { run_ms = 60000 })
+    run_until_second(100)
+    for id = 1, 3 do
+      c:stop(id)
+      c:restart(id)
+      c:run_for(5000)
+      t.gt(count_reports(), 0, "the error moves with the work")
+    end
+    c:run_for(62000)
+    t.eq(count_reports(), 0)
+  end, LONG)
+end
+
+for cause, ending in pairs {
+  ["a returned error"] = 'return nil, "planted"',
+  ["a child task"] = 'mk.task.spawn(error, "planted") idle()',
+  ["a deferred function"] = 'mk.task.defer(function() error "planted" end)',
+  ["the CPU budget"] = "while true do end",
+} do
+  t.it(("reports slow failures that are due to %s [slow]"):format(cause), function()
+    local source = [[mk.while_leader("digest", function()
+      mk.timer.every(1000, function() mk.task.sleep(15000) %s end, { durable = "d" })
+    end)]]
+    local cluster <close> = source_app.start(source:format(ending))
+    cluster:run_for(45000)
+    t.match(t.ok(source_app.find_problem(cluster, "hook_failing")).cause, "app:2 keeps failing")
+  end, LONG)
+end
+
+t.it("reports no failure once the timer is gone [slow]", function()
+  local cluster <close> = source_app.start(
+    [[
+    local starts = 0
+    mk.while_leader("digest", function()
+      starts = starts + 1
+      if starts > 2 then return idle() end
+      mk.timer.every(1000, function() mk.exec.run({ "send" }, { check = true }) end, { durable = "d" })
+    end)]],
+    { send = { run_ms = 15000, code = 1 } }
+  )
+  c = cluster
+  c:run_for(35000)
+  t.eq(count_reports(), 1)
+  c:run_for(15000)
+  t.eq(count_reports(), 0)
+end, LONG)
+
+t.it("reports no failure of a timer that a deployment has removed [slow]", function()
+  local _ <close> = start_failing "singleton"
+  t.gt(count_reports(), 0)
+  deploy("singleton", 3600, "renamed")
+  t.eq(count_reports(), 0)
+end, LONG)
+
+t.it("does not count an interrupted call as a failure [slow]", function()
+  local _ <close> = start("while_leader", 5)
+  c:program("send", { run_ms = 60000 })
+  for _ = 1, 3 do
+    c:run_for(15000)
+    t.ok(c:transfer())
+  end
+  c:run_for(5000)
+  t.eq(t.ok(c:wait_leader():status()).problems, {})
+end, LONG)
+
 t.it("does not repeat a call whose time it cannot store, and reports that", function()
   local cluster <close> = source_app.start [[
     local set = mk.kv.set

@@ -1,6 +1,9 @@
 -- The record of a durable timer. The key mk.timer/APP/NAME holds the cluster time at which the last
 -- successful call began. Until there is such a call, it holds the time of the timer's first start.
 --
+-- A failed call restarts the work, possibly on another node. Until a call succeeds, the key therefore holds a
+-- timer.State instead, from which each start of the timer continues to report the failure.
+--
 -- A request that fails is repeated by the timer's task. If it failed the work instead, the restart would
 -- repeat a call that has succeeded.
 local callback = require "moonkeeper.util.callback"
@@ -11,12 +14,23 @@ local lease = require "moonkeeper.api.lease"
 
 local RETRY_MS = 1000
 local CLOCK_LEASE_MS = 3600000 -- The lease only has to exist, so a long TTL saves renewals.
+local RESTART_MS = 10000 -- time for which a report outlasts a failed timer, whose work has yet to restart
+local _, ERROR_AFTER_MS = core.health.retry_times(1)
+
+---@class timer.State
+---@field time_ms integer Cluster time from which the interval counts.
+---@field failed_ms integer? Cluster time of the first of the consecutive failures.
+---@field error string? Public text of the last error, once the failures span ERROR_AFTER_MS.
 
 ---@class timer.Record
 ---@field key string
 ---@field fn function The timer's function, at whose line a failure is reported.
 ---@field holder mk.Holder The work of the timer.
 ---@field clock_lease lease.Lease? See preserve_cluster_time().
+---@field task mk.Task The timer's task.
+---@field state timer.State
+---@field has_failed boolean? True if the last call of this timer has failed.
+---@field reporter mk.Task? See report().
 local Record = {}
 Record.__index = Record
 
@@ -35,25 +49,74 @@ local function repeat_request(self, request)
   end
 end
 
---- Stores the cluster time from which the next interval counts.
+local function write(self, value)
+  -- `reserve` lets the write use the part of the quota that is set aside for bookkeeping.
+  return kv.set(self.key, value, { fence = self.holder, reserve = true })
+end
+
+-- Returns the timer.State in a value of the key, or nil if the value is missing or invalid.
+local function decode(value)
+  local state = type(value) == "table" and value or { time_ms = value }
+  return math.type(state.time_ms) == "integer" and state or nil
+end
+
+-- Reports the error for as long as the current task runs. After a failed call, the report must bridge the
+-- pause before the restart, unless a call succeeds on another node.
+local function report(self)
+  callback.report(self.fn, self.state.error, core.now_ms() - ERROR_AFTER_MS)
+  core.wait_task(self.task)
+  local until_ms = core.now_ms() + RESTART_MS
+  while self.has_failed and core.now_ms() < until_ms do
+    local state = decode(kv.get(self.key, { read = "local" }))
+    if state and state.time_ms ~= self.state.time_ms then
+      return
+    end
+    core.sleep(RETRY_MS)
+  end
+end
+
+local function set_state(self, state)
+  if self.reporter then
+    self.reporter:cancel "the timer's state has changed"
+  end
+  self.state = state
+  self.reporter = state.error and core.spawn_shared(report, self)
+end
+
+--- Stores the cluster time from which the next interval counts, and ends any failure.
 function Record:store(time_ms)
+  self.has_failed = false
+  set_state(self, { time_ms = time_ms })
   repeat_request(self, function()
-    -- `reserve` lets the write use the part of the quota that is set aside for bookkeeping.
-    return kv.set(self.key, time_ms, { fence = self.holder, reserve = true })
+    return write(self, time_ms)
   end)
+end
+
+--- Records a failed call with the public text of its error. The write is not repeated, because that would
+--- delay the restart of the work. The next failure writes again.
+function Record:store_failure(text)
+  local now_ms = core.cluster_time_ms()
+  local state = { time_ms = self.state.time_ms, failed_ms = self.state.failed_ms or now_ms }
+  if now_ms - state.failed_ms >= ERROR_AFTER_MS then
+    state.error = text
+  end
+  self.has_failed = true
+  set_state(self, state)
+  write(self, state)
 end
 
 --- Returns the time that has passed of the current interval. Creates the record if there is none.
 function Record:open()
-  local stored_ms = repeat_request(self, function()
+  local state = decode(repeat_request(self, function()
     return kv.get(self.key)
-  end)
+  end))
   local now_ms = core.cluster_time_ms()
-  if math.type(stored_ms) ~= "integer" then
-    stored_ms = now_ms
-    self:store(stored_ms)
+  if state then
+    set_state(self, state)
+  else
+    self:store(now_ms)
   end
-  return math.max(0, now_ms - stored_ms)
+  return math.max(0, now_ms - self.state.time_ms)
 end
 
 --- Keeps a restart of the whole cluster from setting cluster time back. An idle cluster saves that time only
@@ -74,5 +137,5 @@ end
 ---@return timer.Record
 return function(name, fn, holder)
   local key = ("mk.timer/%s/%s"):format(core.info().app, name)
-  return setmetatable({ key = key, fn = fn, holder = holder }, Record)
+  return setmetatable({ key = key, fn = fn, holder = holder, task = core.current() }, Record)
 end
