@@ -242,7 +242,8 @@ static int histogram_observe(lua_State *L)
 /* Metric:remove(). The upvalue is the metric's kind. */
 static int remove_series(lua_State *L)
 {
-    metric_remove(check_metric(L, (enum metrics_kind)lua_tointeger(L, lua_upvalueindex(1))));
+    const enum metrics_kind kind = (enum metrics_kind)lua_tointeger(L, lua_upvalueindex(1));
+    metric_remove(thread_app(L), check_metric(L, kind));
     return 0;
 }
 

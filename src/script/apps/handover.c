@@ -384,6 +384,7 @@ static void fail_handover(struct handover *h)
     h->outcome = "failed";
     const char *traceback = h->staged != NULL ? h->staged->traceback : NULL;
     if (h->old != NULL) {
+        h->old->successor_serial = 0;
         resume_old_generation(h, traceback);
     } else if (!h->host->shutting_down) {
         app_add_failed(h->host, h->spec, h->errmsg.text, traceback);
@@ -405,6 +406,7 @@ static void compile(struct handover *h)
         start_main_chunk(h);
     } else {
         h->staged->generation = h->old->generation + 1;
+        h->old->successor_serial = h->staged->serial;
         h->old->phase = APP_PAUSED;
         enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
     }

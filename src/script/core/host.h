@@ -126,6 +126,7 @@ struct app {
 
     /* Reloads and changes of settings. */
     enum app_phase phase;
+    uint64_t successor_serial;        /* of the generation that is replacing this one, or 0 */
     bool daemons_canceled;            /* APP_STOPPING: the regular tasks have finished */
     struct hook_list staged_hooks;    /* APP_STAGED: used instead of host->hooks */
     char *reload_error;               /* error from the last reload, or NULL */

@@ -225,8 +225,12 @@ static bool unregister_series(struct metric *m)
     return false;
 }
 
-void metric_remove(struct metric *m)
+void metric_remove(const struct app *app, struct metric *m)
 {
+    /* The successor's main chunk runs before the app stops, and its handles share the series. */
+    if (m->holder_serial == app->successor_serial) {
+        return;
+    }
     /* A series that the script has removed must not be reopened, even if it had lapsed before. */
     free(m->lapsed_name);
     m->lapsed_name = NULL;

@@ -52,8 +52,8 @@ struct metric_spec {
 enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
                      struct errmsg *errmsg);
 void metric_release(struct metric *m);
-/* Stops exporting a series. Its references remain valid. */
-void metric_remove(struct metric *m);
+/* Stops exporting a series, unless the app's successor has opened it. Its references remain valid. */
+void metric_remove(const struct app *app, struct metric *m);
 
 bool metric_has_lapsed(const struct metric *m);
 /* Replaces a reference to a series that has lapsed with one to a current series. Errors: EXISTS. */

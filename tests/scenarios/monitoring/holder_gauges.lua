@@ -103,3 +103,23 @@ t.it("does not include the gauges of a singleton that the work has created", fun
   c:run_for(1500)
   t.ok(t.ok(old:metrics())['moonkeeper_script_singleton_healthy{app="app",name="y"}'])
 end)
+
+t.it("of a singleton stays through a deployment, unless that removes it [slow]", function()
+  local c <close> = source_app.start ""
+  local function deploy(source)
+    local opts = { config = { source = source }, trial_ms = 0 }
+    local is_deployed = c:deploy("other", "tests/scenarios/scripts/source.lua", opts)
+    c:run_for(1500)
+    return is_deployed
+  end
+  local function read(name)
+    local key = ('moonkeeper_script_singleton_%s{app="other",name="x"}'):format(name)
+    return t.ok(c:node(1):metrics())[key]
+  end
+  for version = 1, 2 do
+    t.ok(deploy('mk.singleton("x", idle) -- ' .. version))
+    t.eq({ read "running", read "starts_total" }, { 1, version })
+  end
+  t.ok(deploy 'mk.singleton("y", idle)')
+  t.eq(read "running", nil)
+end)

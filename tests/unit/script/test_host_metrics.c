@@ -119,6 +119,26 @@ static void metrics_survive_reload_until_app_is_removed(void **state)
     fixture_close(&f);
 }
 
+static void generation_removes_only_series_that_its_successor_has_not_opened(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "metrics.gauge 'x' metrics.gauge 'y'\n"
+                "mk.task.spawn(function()\n"
+                "  mk.task.defer(function()\n"
+                "    metrics.gauge('x'):remove() metrics.gauge('y'):remove()\n"
+                "  end)\n"
+                "  mk.task.sleep(1e6)\n"
+                "end)");
+    reload(&f, "app", MK "metrics.gauge 'y' error('no')");
+    reload(&f, "app", MK "metrics.gauge('x'):set(3)");
+    assert_page(&f, "# HELP moonkeeper_script_x Script-defined metric.\n"
+                    "# TYPE moonkeeper_script_x gauge\n"
+                    "moonkeeper_script_x{app=\"app\"} 3\n");
+    fixture_close(&f);
+}
+
 static void invalid_metrics_are_rejected(void **state)
 {
     (void)state;
@@ -206,6 +226,7 @@ int main(void)
         cmocka_unit_test(name_and_labels_identify_series),
         cmocka_unit_test(metrics_survive_reload_until_app_is_removed),
         cmocka_unit_test(series_ends_with_a_generation_that_never_opened_it),
+        cmocka_unit_test(generation_removes_only_series_that_its_successor_has_not_opened),
         cmocka_unit_test(invalid_metrics_are_rejected),
         cmocka_unit_test(series_count_is_bounded_per_app),
     };
