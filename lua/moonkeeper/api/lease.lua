@@ -19,6 +19,7 @@ local holder = require "moonkeeper.api.lease.holder"
 local names = require "moonkeeper.util.names"
 local new_renewer = require "moonkeeper.api.lease.renewer"
 local options = require "moonkeeper.util.options"
+local owners = require "moonkeeper.api.lease.owners"
 local raft = require "moonkeeper.api.raft"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
@@ -461,7 +462,7 @@ local function new_lease(ttl_ms, opts)
     renew_ms = opts.renew_ms,
     outlasts_shutdown = opts.stop_on_shutdown == false,
     description = "the lease",
-    owner = core.current(),
+    owner = owners[core.current()] or core.current(),
     granted_ms = core.now_ms(),
     renewed_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.
@@ -477,7 +478,7 @@ local function new_lease(ttl_ms, opts)
   }, Lease)
 end
 
--- Creates a lease that is renewed for as long as the calling task runs.
+-- Creates a lease that is renewed for as long as the calling task runs, or its map if it is a call of one.
 function lease.grant(ttl_ms, opts)
   if math.type(ttl_ms) ~= "integer" then
     error("grant(ttl_ms): ttl_ms must be an integer", 2)

@@ -10,6 +10,7 @@
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
+local lease_owners = require "moonkeeper.api.lease.owners"
 local Retry = require "moonkeeper.util.retry_request"
 
 local NO_TIMEOUT <const> = nil
@@ -164,7 +165,9 @@ end
 -- The function of a map's task. It starts the next call whenever one has ended, so a call needs one task.
 -- The calls fill in `results` and `errors`.
 local function run_calls(list, count, limit, fn, results, errors)
+  local map_task = core.current()
   local function call_item(index)
+    lease_owners[core.current()] = map_task -- A later call may rely on the keys of an earlier one's lease.
     local result, err = convert_retry(fn(list[index], index))
     results[index] = result
     if not result and err then
@@ -188,7 +191,7 @@ local function run_calls(list, count, limit, fn, results, errors)
       results[index], errors[index] = child:join()
     elseif holds.list(child)[1] then -- The call has ended under a lock.
       -- The custodian waits for this task, so a later call that requests such a lock is seen to deadlock.
-      custodian = custodian or core.spawn(core.wait_task, core.current())
+      custodian = custodian or core.spawn(core.wait_task, map_task)
       holds.pass(child, custodian, results[index], list[index], fn)
     end
   end

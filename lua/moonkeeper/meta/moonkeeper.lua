@@ -649,7 +649,8 @@ function Lease:revoke() end
 
 ---@class mk.lease
 mk.lease = {}
--- Creates a lease that is renewed for as long as the current task runs.
+-- Creates a lease that is renewed for as long as the current task runs. In a call of `mk.task.map`, it is
+-- renewed until the map ends.
 ---@async
 ---@param ttl_ms integer at least 100
 ---@param opts mk.LeaseOptions?

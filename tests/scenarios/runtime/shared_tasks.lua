@@ -38,6 +38,30 @@ check(
 )
 
 check(
+  "a lease that a call of map has granted is renewed until the map ends [slow]",
+  [[mk.task.map({ "a", "b" }, 1, function(name)
+    assert(mk.kv.set("leased/" .. name, true, { lease = assert(mk.lease.grant(1000)) }))
+    if name == "b" then
+      mk.task.sleep(3000)
+      note(mk.kv.count "leased/")
+    end
+  end)
+  mk.task.sleep(2000)
+  note(mk.kv.count "leased/")]],
+  { 2, 0 },
+  6000
+)
+
+check(
+  "a lock that a call of map has dropped expires while the map runs [slow]",
+  [[mk.task.map({ 1, 2 }, 1, function(n)
+    note(assert(mk.lock.acquire("l", { ttl_ms = 3000 })) and n)
+  end)]],
+  { 1, 2 },
+  5000
+)
+
+check(
   "map starts no call after a deferred function has failed [slow]",
   [[note(select(2, pcall(mk.task.map, { 1, 2 }, 1, function(n)
     note(n)
