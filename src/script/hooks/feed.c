@@ -139,26 +139,49 @@ static bool peek_window(struct feed *feed, const struct commit_filter *filter,
 
 /* ---- reading the log ------------------------------------------------------------------------- */
 
+static bool has_batch(const struct feed_cursor *cursor)
+{
+    return cursor->batch.end != 0;
+}
+
 static void close_batch(struct feed_batch *batch)
 {
     slice_close(&batch->reply);
     *batch = (struct feed_batch){0};
 }
 
-/* Sends the read of the hook that has waited longest. */
+bool feed_awaits_read(const struct hook *hook)
+{
+    return hook->commits.cursor.ticket != 0;
+}
+
+/* Puts the cursor at the end of the queue for reading the log. */
+static void enqueue_last(struct feed *feed, struct feed_cursor *cursor)
+{
+    cursor->ticket = ++feed->tickets;
+}
+
+/* Returns the hook that has waited longest for a read, or NULL. */
+static const struct hook *find_first_in_queue(const struct script_host *host)
+{
+    const struct hook *hook, *first = NULL;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (feed_awaits_read(hook) &&
+            (first == NULL || hook->commits.cursor.ticket < first->commits.cursor.ticket)) {
+            first = hook;
+        }
+    }
+    return first;
+}
+
+/* Sends the read of the first hook in the queue, unless a read or its retry is pending. */
 static void send_next_read(struct script_host *host)
 {
     struct feed *feed = &host->feed;
     if (feed->request_id != 0 || deadline_is_set(&feed->retry)) {
         return;
     }
-    const struct hook *hook, *first = NULL;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->commits.cursor.ticket != 0 &&
-            (first == NULL || hook->commits.cursor.ticket < first->commits.cursor.ticket)) {
-            first = hook;
-        }
-    }
+    const struct hook *first = find_first_in_queue(host);
     if (first == NULL) {
         feed->failing_since_us = 0;
         return;
@@ -189,12 +212,37 @@ static void on_read_failed(struct script_host *host, enum err err, const char *m
     /* The unreadable part of the log must not keep the other hooks from their turn. */
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->commits.cursor.ticket != 0 &&
-            hook->commits.cursor.next_index == feed->request_from) {
-            hook->commits.cursor.ticket = ++feed->tickets;
+        if (feed_awaits_read(hook) && hook->commits.cursor.next_index == feed->request_from) {
+            enqueue_last(feed, &hook->commits.cursor);
         }
     }
     deadline_set(&host->deadlines, &feed->retry, host_now_us(host) + READ_RETRY_US);
+}
+
+/* Gives the reply to every waiting hook whose next entry it covers. A hook that needs an entry before
+ * the request keeps waiting: the reply says nothing about that entry, so the hook would see a gap
+ * where there may be none. */
+static void share_batch(struct script_host *host, struct slice reply)
+{
+    /* The reply is the first index, followed by the term, the outcome and the bytes of each entry. */
+    enum { ELEMENTS_PER_ENTRY = 3 };
+    const struct feed *feed = &host->feed;
+    struct feed_batch batch = {.rest = reader_of(slice_bytes(reply))};
+    const uint32_t count = read_array(&batch.rest) / ELEMENTS_PER_ENTRY;
+    batch.index = read_u64(&batch.rest);
+    batch.end = batch.index + count;
+    ASSERT(batch.end > feed->request_from);
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        struct feed_cursor *cursor = &hook->commits.cursor;
+        if (feed_awaits_read(hook) && cursor->next_index >= feed->request_from &&
+            cursor->next_index < batch.end) {
+            cursor->ticket = 0;
+            cursor->batch = batch;
+            cursor->batch.reply = slice_ref(reply);
+            hook_wake(hook);
+        }
+    }
 }
 
 void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
@@ -210,26 +258,7 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
         return;
     }
     feed->failing_since_us = 0;
-    struct feed_batch batch = {.rest = reader_of(slice_bytes(result))};
-    /* After the first index, each entry has three elements; see struct script_request. */
-    const uint32_t count = read_array(&batch.rest) / 3;
-    batch.index = read_u64(&batch.rest);
-    batch.end = batch.index + count;
-    ASSERT(batch.end > feed->request_from);
-    /* The batch serves every waiting hook whose next entry it covers. A hook that needs an entry
-     * before the request keeps waiting: the reply says nothing about that entry, so the hook would
-     * see a gap where there may be none. */
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        struct feed_cursor *cursor = &hook->commits.cursor;
-        if (cursor->ticket != 0 && cursor->next_index >= feed->request_from &&
-            cursor->next_index < batch.end) {
-            cursor->ticket = 0;
-            cursor->batch = batch;
-            cursor->batch.reply = slice_ref(result);
-            hook_wake(hook);
-        }
-    }
+    share_batch(host, result);
     send_next_read(host);
 }
 
@@ -282,10 +311,10 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
     struct script_host *host = hook->app->host;
     struct feed *feed = &host->feed;
     struct feed_cursor *cursor = &hook->commits.cursor;
-    if (cursor->ticket != 0 || !feed_find_start(hook)) {
+    if (feed_awaits_read(hook) || !feed_find_start(hook)) {
         return false;
     }
-    if (cursor->batch.end != 0) {
+    if (has_batch(cursor)) {
         if (peek_batch(&hook->commits.filter, cursor, out)) {
             return true;
         }
@@ -296,7 +325,7 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
     if (cursor->next_index > max_u64(feed->floor, cursor->floor)) {
         return peek_window(feed, &hook->commits.filter, cursor, out);
     }
-    cursor->ticket = ++feed->tickets;
+    enqueue_last(feed, cursor);
     send_next_read(host);
     return false;
 }
@@ -304,9 +333,10 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
 bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struct feed_item *item)
 {
     advance(ahead, item->last);
-    return ahead->batch.end != 0
-               ? peek_batch(&hook->commits.filter, ahead, item)
-               : peek_window(&hook->app->host->feed, &hook->commits.filter, ahead, item);
+    if (has_batch(ahead)) {
+        return peek_batch(&hook->commits.filter, ahead, item);
+    }
+    return peek_window(&hook->app->host->feed, &hook->commits.filter, ahead, item);
 }
 
 void feed_advance(struct hook *hook, uint64_t index)

@@ -89,6 +89,8 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
 /* Finds the hook's next item, without moving past it. If there is none, returns false, and the hook
  * is woken when there may be one. */
 bool feed_peek(struct hook *hook, struct feed_item *out);
+/* Returns true if the hook is waiting for a read of the log. */
+bool feed_awaits_read(const struct hook *hook);
 /* Replaces an entry with the hook's next one, or returns false if that is not in memory. `ahead`
  * starts as a copy of the hook's cursor after feed_peek(), and owns nothing. */
 bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struct feed_item *item);
