@@ -18,6 +18,7 @@
 #include "script/core/log_buffer.h"
 #include "script/core/manager_state.h"
 #include "script/core/thread.h"
+#include "script/hooks/health.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/hooks/status.h"

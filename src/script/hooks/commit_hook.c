@@ -4,6 +4,7 @@
 
 #include "base/min.h"
 #include "script/core/app.h"
+#include "script/hooks/health.h"
 #include "script/hooks/hook.h"
 
 /* Time for the running call of a commit hook that new settings have removed, as in a reload. */

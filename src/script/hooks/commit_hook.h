@@ -46,7 +46,7 @@ struct commit_hook {
     struct position *position; /* NULL unless it is attached */
     uint64_t unmatched_us;     /* when its predecessor was found to be uncertain, or 0 */
 
-    /* Health; see failures.h. */
+    /* Health; see health.h. */
     bool is_behind;            /* has been called since it last ran out of entries */
     uint64_t behind_since_us;  /* cluster time of the entry that it has reached */
     uint64_t idle_since_us;    /* cluster time at which it ran out of entries */

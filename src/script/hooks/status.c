@@ -7,6 +7,7 @@
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
 #include "script/debug/dead_tasks.h"
+#include "script/hooks/health.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/open_calls.h"
 #include "wire/map.h"

@@ -5,6 +5,7 @@
 
 #include "script/core/app.h"
 #include "script/core/report.h"
+#include "script/hooks/health.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/failure.h"
