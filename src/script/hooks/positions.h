@@ -54,6 +54,8 @@ struct resumption {
 };
 
 void positions_close(struct positions *positions);
+/* Brings next_index and version up to date with the position's hook, if it has one. */
+void position_update_from_hook(struct position *p);
 
 /* Called when an app is loaded, and when it begins to apply settings. */
 void positions_begin_version(struct app *app);
