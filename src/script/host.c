@@ -16,10 +16,10 @@
 #include "script/core/log_buffer.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/states.h"
 #include "script/hooks/status.h"
 #include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
+#include "script/shutdown.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/request.h"
@@ -30,8 +30,6 @@
 enum { ROUNDS_MAX = 1000, RUN_US_MAX = 20000 };
 /* Shortest interval between updates of the status that other threads read. */
 enum { PUBLISH_US = 250000 };
-/* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
-enum { RELEASE_US = 2000000 };
 /* Simulated time between two runs while tasks remain ready; see next_run_us(). */
 enum { RESUME_DELAY_US = 1000 };
 
@@ -55,16 +53,18 @@ static char *copy_or_empty(const char *text)
     return alloc_string(text != NULL ? text : "");
 }
 
-static void on_shutdown_deadline(struct deadline *d)
-{
-    struct script_host *host =
-        (struct script_host *)((char *)d - offsetof(struct script_host, shutdown_deadline));
-    atomic_store(&host->shutdown_finished, true);
-}
-
 static bool is_simulated_time(const struct script_host *host)
 {
     return host->options.preempt == NULL;
+}
+
+static struct slice encode_empty_array(void)
+{
+    struct buffer out = {0};
+    write_array(&out, 0);
+    const struct slice array = slice_copy(buffer_bytes(&out));
+    buffer_close(&out);
+    return array;
 }
 
 struct script_host *script_host_new(const struct script_options *options)
@@ -98,12 +98,9 @@ struct script_host *script_host_new(const struct script_options *options)
     host->on_uncaught = uncaught_handle;
     lead_init(host);
     cleanup_problems_init(host);
-    host->shutdown_deadline.fire = on_shutdown_deadline;
+    shutdown_init(host);
     pthread_mutex_init(&host->publish_lock, NULL);
-    struct buffer no_hooks = {0};
-    write_array(&no_hooks, 0);
-    host->published_hooks = slice_copy(buffer_bytes(&no_hooks));
-    buffer_close(&no_hooks);
+    host->published_hooks = encode_empty_array();
     return host;
 }
 
@@ -158,113 +155,6 @@ void script_host_free(struct script_host *host)
     free(host->node_version);
     free(host->node_cluster);
     free(host);
-}
-
-/* ---- shutdown -------------------------------------------------------------------------------- */
-
-static void on_app_ended(struct task *task)
-{
-    task->app->host->ending_apps--;
-}
-
-/* Lets an app stop its leased work and release the leases. Runs under app_protect(). */
-static int spawn_end_task(lua_State *L)
-{
-    struct script_host *host = lua_touserdata(L, 1);
-    if (api_push_on_end(L)) {
-        const struct task_spec spec = {
-            .role = TASK_HELPER, .where = "on_end", .on_finish = on_app_ended, .is_daemon = true};
-        lua_pushliteral(L, "shutdown");
-        task_spawn(L, &spec, 1);
-        host->ending_apps++;
-    }
-    return 0;
-}
-
-/* Returns the time for shutting down that the apps have requested, or 0. A hook may let work finish
- * before it stops that work, so the two periods of an app are added. */
-static uint64_t requested_shutdown_us(const struct script_host *host)
-{
-    const struct app *manager_app = host->manager != NULL ? host->manager->app : NULL;
-    uint64_t longest_us = manager_app != NULL ? manager_app->shutdown_hook_us : 0;
-    const struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        longest_us = max_u64(longest_us, app->shutdown_hook_us + app->grace_us);
-    }
-    return longest_us > 0 ? longest_us + RELEASE_US : 0;
-}
-
-/* Keeps the deadline of a shutdown from interrupting a demotion, which a removed node could never
- * finish. Only the demotions before the planned end count, because nodes that stop together can
- * keep electing each other. */
-static void update_shutdown_deadline(struct script_host *host)
-{
-    /* The deadline is the latest of three times. The first is the previous deadline, limited so that
-     * an extension that is no longer needed ends after RELEASE_US. The others are the planned end and
-     * the end of the last demotion. */
-    uint64_t until_us =
-        min_u64(script_host_shutdown_deadline_us(host), host_now_us(host) + RELEASE_US);
-    until_us = max_u64(until_us, host->planned_end_us);
-    const struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        const uint64_t demotion_us = states_demotion_deadline_us(app, host->planned_end_us);
-        if (demotion_us != 0) {
-            until_us = max_u64(until_us, demotion_us + RELEASE_US);
-        }
-    }
-    if (atomic_exchange(&host->shutdown_until_us, until_us) != until_us) {
-        deadline_set(&host->deadlines, &host->shutdown_deadline, until_us);
-    }
-}
-
-static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
-{
-    if (host->shutting_down) {
-        return;
-    }
-    host->shutting_down = true;
-    reload_shutdown(host);
-    uint64_t now_us = host_now_us(host);
-    host->planned_end_us = max_u64(deadline_us, now_us + requested_shutdown_us(host));
-    update_shutdown_deadline(host);
-    lead_end_work(host, "the node is shutting down");
-    struct buffer fields = {0};
-    write_map(&fields, 1);
-    write_text(&fields, "deadline_ms");
-    write_u64(&fields, (host->planned_end_us - now_us) / 1000);
-    hooks_emit(host, "shutdown", buffer_bytes(&fields));
-    buffer_close(&fields);
-    struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        app_protect(app, spawn_end_task, host);
-    }
-}
-
-/* A shutdown waits for more than the shutdown hooks. It waits for election hooks, because a leader
- * must be able to demote its host. It also waits for the app manager's internal hooks, which save the
- * events and leases that other apps submit while they stop. */
-static bool is_awaited_by_shutdown(const struct hook *hook)
-{
-    if (strcmp(hook->event, "shutdown") == 0 || hook->events.group == GROUP_ELECTION) {
-        return true;
-    }
-    return hook->app->kind == SCRIPT_APP_MANAGER &&
-           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0;
-}
-
-static bool is_shutdown_work_done(const struct script_host *host)
-{
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (!is_awaited_by_shutdown(hook)) {
-            continue;
-        }
-        if (hook->call != NULL || hook->events.queue.count > 0 ||
-            states_will_repeat_demotion(hook, host->planned_end_us)) {
-            return false;
-        }
-    }
-    return !script_host_has_leader_work(host) && host->ending_apps == 0;
 }
 
 /* ---- run loop -------------------------------------------------------------------------------- */
@@ -333,7 +223,7 @@ static void drain_inbox(struct script_host *host)
         lead_resume_work(host);
     }
     if (batch.flags & INBOX_SHUTDOWN) {
-        begin_shutdown(host, batch.shutdown_deadline_us);
+        shutdown_begin(host, batch.shutdown_deadline_us);
     }
     host->inbox_dropped = batch.events_dropped;
 }
@@ -458,10 +348,8 @@ uint64_t script_host_run(struct script_host *host)
     drain_inbox(host);
     host->charged_until_us = host_now_us(host) + host->spent_us;
     run_rounds(host);
-    if (host->shutting_down && is_shutdown_work_done(host)) {
-        atomic_store(&host->shutdown_finished, true);
-    } else if (host->shutting_down) {
-        update_shutdown_deadline(host);
+    if (host->shutting_down) {
+        shutdown_update(host);
     }
     publish(host);
     atomic_store_explicit(&host->current_run, 0, memory_order_relaxed);
