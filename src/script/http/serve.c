@@ -3,7 +3,6 @@
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>
-#include <strings.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
@@ -11,7 +10,7 @@
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
 #include "script/http/fields.h"
-#include "script/tasks/request.h"
+#include "script/http/served.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
@@ -27,58 +26,14 @@ enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 /* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
 enum { DISCONNECT_GRACE_US = 10000000 };
 
-/* ---- access control -------------------------------------------------------------------------- */
-
 static bool is_grpc(const struct served *s)
 {
     return s->receive != NULL;
 }
 
-static bool header_name_equals(struct bytes text, const char *name)
+static bool is_answered(const struct served *s)
 {
-    return text.size == strlen(name) && strncasecmp((const char *)text.data, name, text.size) == 0;
-}
-
-/* Returns true if the request violates the route's cross-origin policy. */
-static bool violates_origin_policy(const struct route *route, const struct served *s)
-{
-    bool reads = strcmp(s->method, "GET") == 0 || strcmp(s->method, "HEAD") == 0;
-    if (route->origin_policy == ROUTE_ORIGIN_ANY ||
-        (route->origin_policy == ROUTE_ORIGIN_READ_ONLY && reads)) {
-        return false;
-    }
-    struct http_origin_headers page = {0};
-    struct reader r = reader_of(slice_bytes(s->fields));
-    uint32_t count = s->fields.size > 0 ? read_array(&r) / 2 : 0;
-    for (uint32_t i = 0; i < count; i++) {
-        struct bytes name = read_str_or_bin(&r, UINT32_MAX);
-        struct bytes value = read_str_or_bin(&r, UINT32_MAX);
-        if (header_name_equals(name, "sec-fetch-site")) {
-            page.fetch_site = value;
-        } else if (header_name_equals(name, "origin")) {
-            page.origin = value;
-        } else if (header_name_equals(name, "host")) {
-            page.host = value;
-        }
-    }
-    return http_is_cross_origin(&page);
-}
-
-/* Checks the caller's permission. Callers with no permissions are also denied on unknown paths, so
- * they cannot probe for routes. */
-static enum err check_permission(const struct served *s, struct errmsg *errmsg)
-{
-    const struct user user = {.name = slice_bytes(s->user),
-                              .permissions = slice_bytes(s->permissions)};
-    /* The permission "any" is satisfied by every permission that a user can have. */
-    const char *permission = s->route != NULL ? s->route->permission : "any";
-    if (permission == NULL) {
-        return user_require(&user, "route", bytes_of_string(s->path), errmsg);
-    }
-    if (strcmp(permission, "public") == 0) {
-        return ERR_OK;
-    }
-    return user_require_permission(&user, permission, errmsg);
+    return s->done == NULL;
 }
 
 /* ---- lifetime of a request ------------------------------------------------------------------- */
@@ -186,10 +141,10 @@ static void finish_request(struct served *s)
 /* Sends the response unless one was already sent. */
 static void send_response(struct served *s, const struct http_reply *reply)
 {
-    struct buffer out = {0};
-    if (s->done == NULL) {
+    if (is_answered(s)) {
         return;
     }
+    struct buffer out = {0};
     write_http_reply(&out, reply);
     s->done(s->ctx, buffer_bytes(&out));
     s->done = NULL;
@@ -205,8 +160,13 @@ static void send_error(struct served *s, int status, const char *code, const cha
     buffer_add_format(&body, "}}\n");
     bool unauthenticated = status == 401;
     write_array(&fields, unauthenticated ? 4 : 2);
-    write_text(&fields, is_grpc(s) ? "grpc-message" : "content-type");
-    write_text(&fields, is_grpc(s) ? message : "application/json");
+    if (is_grpc(s)) {
+        write_text(&fields, "grpc-message");
+        write_text(&fields, message);
+    } else {
+        write_text(&fields, "content-type");
+        write_text(&fields, "application/json");
+    }
     if (unauthenticated) {
         write_text(&fields, "www-authenticate");
         write_text(&fields, HTTP_CHALLENGE);
@@ -264,7 +224,7 @@ static void on_handler_finished(struct task *task)
 {
     struct served *s = task->owner;
     struct completion completion = {.served = s, .task = task};
-    if (task->outcome == TASK_RETURNED && s->done != NULL) {
+    if (task->outcome == TASK_RETURNED && !is_answered(s)) {
         /* A gRPC stream ends with trailers, which the handler returns as a response. */
         if (s->mode == SERVED_STREAMING && !is_grpc(s)) {
             s->done(s->ctx, (struct bytes){0});
@@ -277,9 +237,9 @@ static void on_handler_finished(struct task *task)
      * sent. */
     if (s->mode == SERVED_DEFERRED && task->canceled != ERR_OK) {
         send_error(s, 503, err_name(ERR_CANCELED), "the wait was interrupted; retry the request");
-    } else if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
+    } else if (!is_answered(s) && task->outcome == TASK_WAS_KILLED) {
         send_error(s, 500, "io", "app exceeded its CPU time limit");
-    } else if (s->done != NULL) {
+    } else if (!is_answered(s)) {
         send_error(s, 500, "io", "app failed; see the node log for details");
     }
     finish_request(s);
@@ -319,7 +279,7 @@ struct served *serve_stream_of(struct task *task)
 static struct served *make_long_lived(struct task *task, enum served_mode mode)
 {
     struct served *s = request_of(task);
-    if (s == NULL || s->mode != SERVED_TIMED || s->done == NULL) {
+    if (s == NULL || s->mode != SERVED_TIMED || is_answered(s)) {
         return NULL;
     }
     s->mode = mode;
@@ -422,76 +382,6 @@ void serve_process_events(struct script_host *host, struct stream_events *items)
 
 /* ---- dispatch -------------------------------------------------------------------------------- */
 
-static void set_text(lua_State *L, const char *key, const char *value)
-{
-    lua_pushstring(L, value);
-    lua_setfield(L, -2, key);
-}
-
-static void push_bytes(lua_State *L, struct bytes value)
-{
-    lua_pushlstring(L, value.size > 0 ? (const char *)value.data : "", value.size);
-}
-
-static void set_bytes(lua_State *L, const char *key, struct bytes value)
-{
-    push_bytes(L, value);
-    lua_setfield(L, -2, key);
-}
-
-/* Sets headers to a list of alternating names and values. The user's token is hidden from
- * scripts. */
-static void set_headers(lua_State *L, const struct served *s)
-{
-    struct reader r = reader_of(slice_bytes(s->fields));
-    uint32_t count = s->fields.size > 0 ? read_array(&r) / 2 : 0;
-    lua_Integer at = 0;
-    lua_createtable(L, (int)(2 * count), 0);
-    for (uint32_t i = 0; i < count; i++) {
-        struct bytes name = read_str_or_bin(&r, UINT32_MAX);
-        struct bytes value = read_str_or_bin(&r, UINT32_MAX);
-        if (s->user.size == 0 || !header_name_equals(name, "authorization")) {
-            push_bytes(L, name);
-            lua_rawseti(L, -2, ++at);
-            push_bytes(L, value);
-            lua_rawseti(L, -2, ++at);
-        }
-    }
-    lua_setfield(L, -2, "headers");
-}
-
-static void set_params(lua_State *L, const struct served *s)
-{
-    struct route_param parts[ROUTE_NAMES_MAX];
-    int count = route_match(s->route->pattern, s->path, parts);
-    lua_createtable(L, 0, count);
-    for (int i = 0; i < count; i++) {
-        lua_pushlstring(L, (const char *)parts[i].name.data, parts[i].name.size);
-        lua_pushlstring(L, (const char *)parts[i].value.data, parts[i].value.size);
-        lua_rawset(L, -3);
-    }
-    lua_setfield(L, -2, "params");
-}
-
-/* Encodes the identity under which an as_user handler makes its requests to the node: [name,
- * added_ms, permissions, address]. */
-static struct slice encode_principal(const struct served *s)
-{
-    struct buffer out = {0};
-    write_array(&out, 4);
-    write_str(&out, slice_bytes(s->user));
-    write_u64(&out, s->user_added_ms);
-    if (s->permissions.size > 0) {
-        write_raw(&out, slice_bytes(s->permissions));
-    } else {
-        write_array(&out, 0);
-    }
-    write_text(&out, s->remote);
-    struct slice principal = slice_copy(buffer_bytes(&out));
-    buffer_close(&out);
-    return principal;
-}
-
 const char route_handlers_key;
 
 /* Stack: [-0, +1]. */
@@ -510,20 +400,7 @@ static int spawn_handler(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     snprintf(where, sizeof where, "route %s %s", s->route->method, s->route->pattern);
     push_route_handler(L, s->route->id);
-    lua_createtable(L, 0, 10);
-    set_text(L, "method", s->method);
-    set_text(L, "path", s->path);
-    set_text(L, "query", s->query);
-    set_text(L, "remote", s->remote);
-    set_text(L, "scheme", s->has_tls ? "https" : "http");
-    set_bytes(L, "body", slice_bytes(s->body));
-    set_headers(L, s);
-    if (s->user.size > 0) {
-        set_bytes(L, "user", slice_bytes(s->user));
-    }
-    lua_pushboolean(L, s->permissions.size > 0);
-    lua_setfield(L, -2, "authenticated");
-    set_params(L, s);
+    served_push(L, s);
     const struct task_spec spec = {.user = s->user_id,
                                    .account = s->account,
                                    .role = TASK_ROUTE,
@@ -534,7 +411,7 @@ static int spawn_handler(lua_State *L)
     span_begin_run(s->task, &s->route->origin);
     s->task->client = s->is_anonymous ? CLIENT_ANONYMOUS : CLIENT_HTTP;
     if (s->route->as_user) {
-        s->task->principal = encode_principal(s);
+        s->task->principal = served_encode_principal(s);
     }
     return 0;
 }
@@ -601,25 +478,14 @@ static bool has_waited_too_long(const struct served *s)
     return s->deferred_us != 0 && host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
 }
 
-/* Passes a denial to the node's audit trail. */
-static void record_denial(const struct served *s, const char *reason)
-{
-    struct buffer params = {0};
-    write_array(&params, 3);
-    write_str(&params, slice_bytes(s->user));
-    write_text(&params, s->remote);
-    write_text(&params, reason);
-    request_send(s->host, "route_denied", &params);
-}
-
 /* Returns true if the caller has the permission. Otherwise, sends the error response. */
 static bool authorize(struct served *s)
 {
     struct errmsg errmsg;
-    if (check_permission(s, &errmsg) == ERR_OK) {
+    if (served_check_permission(s, &errmsg) == ERR_OK) {
         return true;
     }
-    record_denial(s, errmsg.text);
+    served_record_denial(s, errmsg.text);
     send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
     return false;
 }
@@ -657,7 +523,7 @@ static bool start_handler(struct served *s, bool is_overdue)
         send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to apps"));
         return false;
     }
-    if (violates_origin_policy(s->route, s)) {
+    if (served_violates_origin_policy(s)) {
         send_error(s, 403, "invalid", "cross-origin requests are not allowed");
         return false;
     }
