@@ -28,9 +28,6 @@ struct scalar {
     int64_t number;
 };
 
-static void add_fields(lua_State *L, struct protobuf_encoder *e,
-                       const ProtobufCMessageDescriptor *type);
-
 static bool is_text(const ProtobufCFieldDescriptor *field)
 {
     return field->type == PROTOBUF_C_TYPE_BYTES || field->type == PROTOBUF_C_TYPE_STRING;
@@ -229,7 +226,8 @@ static struct mark begin_nested(struct protobuf_encoder *e, const ProtobufCField
     if (!e->is_json) {
         add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED, 0);
     }
-    return (struct mark){e->out.size, splice_count(e), e->spliced_bytes};
+    return (struct mark){
+        .offset = e->out.size, .splices = splice_count(e), .spliced_bytes = e->spliced_bytes};
 }
 
 static void end_nested(struct protobuf_encoder *e, struct mark start)
@@ -250,7 +248,7 @@ static void add_value(lua_State *L, struct protobuf_encoder *e,
     }
     if (field->type == PROTOBUF_C_TYPE_MESSAGE) {
         const struct mark start = begin_nested(e, field);
-        add_fields(L, e, field->descriptor);
+        protobuf_encode(L, e, field->descriptor);
         end_nested(e, start);
     } else if (is_text(field) && lua_isuserdata(L, -1)) {
         struct text_buffer *buffer = text_buffer_check(L, -1);
@@ -290,8 +288,8 @@ static void add_repeated(lua_State *L, struct protobuf_encoder *e,
     add_json(e, "]");
 }
 
-static void add_fields(lua_State *L, struct protobuf_encoder *e,
-                       const ProtobufCMessageDescriptor *type)
+void protobuf_encode(lua_State *L, struct protobuf_encoder *e,
+                     const ProtobufCMessageDescriptor *type)
 {
     /* A response can be nested more deeply than its request. */
     if (!lua_istable(L, -1) || e->depth >= 2 * PROTOBUF_DEPTH_MAX) {
@@ -318,17 +316,11 @@ static void add_fields(lua_State *L, struct protobuf_encoder *e,
     e->depth--;
 }
 
-void protobuf_encode(lua_State *L, struct protobuf_encoder *e,
-                     const ProtobufCMessageDescriptor *type)
-{
-    add_fields(L, e, type);
-}
-
 /* ---- elements in MessagePack ----------------------------------------------------------------- */
 
 /* Adds a field from its MessagePack value, unless it has the default value. */
-static void add_packed_field(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
-                             struct reader *r)
+static void add_msgpack_field(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                              struct reader *r)
 {
     struct scalar value = {0};
     if (is_text(field)) {
@@ -355,8 +347,8 @@ static const ProtobufCFieldDescriptor *find_field(const ProtobufCMessageDescript
 }
 
 /* Adds the fields in the order of the map, which both formats allow. */
-static void add_packed_fields(struct protobuf_encoder *e, const ProtobufCMessageDescriptor *type,
-                              struct reader *r, const struct bytes *keys)
+static void add_msgpack_fields(struct protobuf_encoder *e, const ProtobufCMessageDescriptor *type,
+                               struct reader *r, const struct bytes *keys)
 {
     add_json(e, "{");
     for (uint32_t left = read_map(r); left > 0 && r->err == ERR_OK; left--) {
@@ -364,7 +356,7 @@ static void add_packed_fields(struct protobuf_encoder *e, const ProtobufCMessage
         if (field == NULL) {
             reader_fail(r, ERR_INVALID);
         } else {
-            add_packed_field(e, field, r);
+            add_msgpack_field(e, field, r);
         }
     }
     add_json(e, "}");
@@ -379,7 +371,7 @@ enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCField
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         add_json_separator(e, i);
         const struct mark start = begin_nested(e, field);
-        add_packed_fields(e, field->descriptor, &r, keys);
+        add_msgpack_fields(e, field->descriptor, &r, keys);
         end_nested(e, start);
     }
     return reader_end(&r) == ERR_OK ? ERR_OK : ERR_INVALID;

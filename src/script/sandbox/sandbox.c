@@ -25,6 +25,15 @@ void sandbox_wrap(lua_State *L, const luaL_Reg *functions)
     }
 }
 
+/* Removes the names, which end with NULL, from the library on top of the stack. Stack: [-0, +0]. */
+static void remove_functions(lua_State *L, const char *const *names)
+{
+    for (; *names != NULL; names++) {
+        lua_pushnil(L);
+        lua_setfield(L, -2, *names);
+    }
+}
+
 /* __index(table, key). Upvalue: the name of a module. */
 static int index_module(lua_State *L)
 {
@@ -165,10 +174,7 @@ static void open_base(lua_State *L)
 {
     static const char *const removed[] = {"dofile", "loadfile", "warn", NULL};
     luaL_requiref(L, LUA_GNAME, luaopen_base, 1);
-    for (size_t i = 0; removed[i] != NULL; i++) {
-        lua_pushnil(L);
-        lua_setfield(L, -2, removed[i]);
-    }
+    remove_functions(L, removed);
     lua_getfield(L, -1, "load");
     lua_pushcclosure(L, text_load, 1);
     lua_setfield(L, -2, "load");
@@ -329,10 +335,7 @@ static void open_math(lua_State *L)
     static const char *const removed[] = {"atan2", "cosh", "frexp", "ldexp", "log10",
                                           "pow",   "sinh", "tanh",  NULL};
     luaL_requiref(L, LUA_MATHLIBNAME, luaopen_math, 1);
-    for (size_t i = 0; removed[i] != NULL; i++) {
-        lua_pushnil(L);
-        lua_setfield(L, -2, removed[i]);
-    }
+    remove_functions(L, removed);
     lua_getfield(L, -1, "randomseed");
     lua_pushcclosure(L, random_seed, 1);
     lua_pushvalue(L, -1);
@@ -367,6 +370,16 @@ static void hide_loaded_modules(lua_State *L)
     lua_setfield(L, LUA_REGISTRYINDEX, LUA_LOADED_TABLE);
 }
 
+/* In simulation, the order of pairs varies with the seed, to expose scripts that depend on it. The
+ * code of an eval is part of the test, so it gets the sorted order. */
+static void open_ordered_pairs(lua_State *L, const struct script_app *app)
+{
+    const uint64_t seed =
+        app->kind == SCRIPT_APP_EVAL ? 0 : thread_app(L)->host->options.order_seed;
+    ordered_open(
+        L, (struct ordered_options){.seed = seed, .on_unordered = task_info_observe_unordered});
+}
+
 void sandbox_open(lua_State *L, const struct script_app *app)
 {
     bool simulated = thread_app(L)->host->options.simulated;
@@ -392,12 +405,7 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     modules_open(L, app);
     shell_open(L);
     if (simulated) {
-        /* The order of pairs varies with the seed, to expose scripts that depend on it. The code of
-         * an eval is part of the test, so it gets the sorted order. */
-        const uint64_t seed =
-            app->kind == SCRIPT_APP_EVAL ? 0 : thread_app(L)->host->options.order_seed;
-        ordered_open(
-            L, (struct ordered_options){.seed = seed, .on_unordered = task_info_observe_unordered});
+        open_ordered_pairs(L, app);
         hide_loaded_modules(L);
     }
 }

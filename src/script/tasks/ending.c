@@ -8,6 +8,10 @@
 #include "script/debug/task_info.h"
 #include "script/tasks/failure.h"
 
+/* The stack of a task after its function has ended. The message handler is followed by the results,
+ * or by the error that the task has raised. */
+enum { HANDLER_INDEX = 1, RESULT_INDEX, SECOND_RESULT_INDEX };
+
 static int on_step_done(lua_State *L, int status, lua_KContext ctx);
 
 /* ---- errors ---------------------------------------------------------------------------------- */
@@ -76,7 +80,7 @@ int ending_try(lua_State *L)
 }
 
 /* Makes the error on top of the stack the task's result and applies the rules of failure.h to it,
- * unless the task has already raised one. The result is at index 2, above the message handler. */
+ * unless the task has already raised one. */
 static void store_raised_error(lua_State *L, struct task *task)
 {
     if (task_is_in_deferred(task) && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
@@ -88,12 +92,12 @@ static void store_raised_error(lua_State *L, struct task *task)
         lua_pop(L, 1);
         return;
     }
-    if (lua_gettop(L) > 2) {
-        lua_replace(L, 2);
+    if (lua_gettop(L) > RESULT_INDEX) {
+        lua_replace(L, RESULT_INDEX);
     }
-    lua_settop(L, 2);
+    lua_settop(L, RESULT_INDEX);
     task->ending.result = RESULT_RAISED;
-    failure_on_raise(L, task, 2);
+    failure_on_raise(L, task, RESULT_INDEX);
 }
 
 /* ---- children -------------------------------------------------------------------------------- */
@@ -205,17 +209,15 @@ void ending_drop_work(const struct task *task)
 
 /* ---- the steps ------------------------------------------------------------------------------- */
 
-/* In this section, the stack holds the message handler, and then the results or the error. */
-
 /* Saves the results for a task that replies before it waits. */
 static void save_results(lua_State *L, struct task *task)
 {
-    const int count = lua_gettop(L) - 1;
+    const int count = lua_gettop(L) - HANDLER_INDEX;
     luaL_checkstack(L, 4, "results");
     task_push(L, task);
     lua_createtable(L, count, 1);
     for (int i = 1; i <= count; i++) {
-        lua_pushvalue(L, i + 1);
+        lua_pushvalue(L, HANDLER_INDEX + i);
         lua_rawseti(L, -2, i);
     }
     lua_pushinteger(L, count);
@@ -258,7 +260,7 @@ static int stop_children(lua_State *L, struct task *task, enum task_phase phase)
 
 /* Moves the next deferred function from the list to TASK_DEFERRED_RUNNING, and pushes it. Returns
  * false if none remain. Stack: [-0, +1 on success]. */
-static bool next_deferred(lua_State *L, struct task *task)
+static bool take_next_deferred(lua_State *L, struct task *task)
 {
     /* A task that has never been pushed has deferred nothing. Pushing it to find that out would
      * keep it from becoming a spare. */
@@ -354,33 +356,33 @@ static int on_step_done(lua_State *L, int status, lua_KContext ctx)
         if (is_before_cleanup && !has_succeeded_so_far(task) && !TAILQ_EMPTY(&task->children)) {
             return stop_children(L, task, TASK_STOPPING_CHILDREN);
         }
-        if (!next_deferred(L, task)) {
+        if (!take_next_deferred(L, task)) {
             break;
         }
         task->ending.phase = TASK_IN_DEFERRED;
         task_set_deferred_limit(task);
-        status = lua_pcallk(L, 0, 0, 1, 0, on_step_done);
+        status = lua_pcallk(L, 0, 0, HANDLER_INDEX, 0, on_step_done);
     }
     if (task_has(task, TRAIT_JOINS_ALL) && !TAILQ_EMPTY(&task->children)) {
         return stop_children(L, task, TASK_STOPPING_REST);
     }
-    return lua_gettop(L) - 1; /* everything above the message handler */
+    return lua_gettop(L) - HANDLER_INDEX;
 }
 
 /* Applies the task's role to results that are nil or false and an error. Returns the new status. */
 static int handle_returned_error(lua_State *L, struct task *task)
 {
-    const enum err code = report_code(L, 3);
+    const enum err code = report_code(L, SECOND_RESULT_INDEX);
     if (failure_is_tolerated(code)) {
         task->ending.tolerated = code;
     } else if (task_has(task, TRAIT_STOPS_ON_RESULT)) {
         task->ending.result = RESULT_RETURNED_ERROR;
     } else if (task_has(task, TRAIT_RAISES_RESULT)) {
         /* The error passes through the message handler, like a raised error. */
-        lua_settop(L, 3);
+        lua_settop(L, SECOND_RESULT_INDEX);
         lua_pushcfunction(L, lua_error);
-        lua_replace(L, 2);
-        return lua_pcall(L, 1, 0, 1);
+        lua_replace(L, RESULT_INDEX);
+        return lua_pcall(L, 1, 0, HANDLER_INDEX);
     }
     return LUA_OK;
 }
@@ -388,7 +390,8 @@ static int handle_returned_error(lua_State *L, struct task *task)
 /* Returns true if the results are nil or false, followed by an error. Stack: [-0, +0]. */
 static bool are_results_an_error(lua_State *L)
 {
-    return lua_gettop(L) >= 3 && !lua_toboolean(L, 2) && lua_toboolean(L, 3);
+    return lua_gettop(L) >= SECOND_RESULT_INDEX && !lua_toboolean(L, RESULT_INDEX) &&
+           lua_toboolean(L, SECOND_RESULT_INDEX);
 }
 
 /* Continues ending_run_task() after the task's function has ended with `status`. */
@@ -396,7 +399,7 @@ static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 {
     const bool has_returned = status == LUA_OK || status == LUA_YIELD;
     if (has_returned && task_has(thread_app(L)->host->current, TRAIT_RAISES_RESULT)) {
-        failure_convert_retry(L, 2);
+        failure_convert_retry(L, RESULT_INDEX);
     }
     if (has_returned && are_results_an_error(L)) {
         luaL_checkstack(L, 4, "results");
@@ -408,7 +411,7 @@ static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 int ending_run_task(lua_State *L)
 {
     lua_pushcfunction(L, on_error);
-    lua_insert(L, 1);
-    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, on_function_done);
+    lua_insert(L, HANDLER_INDEX);
+    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, HANDLER_INDEX, 0, on_function_done);
     return on_function_done(L, status, 0);
 }

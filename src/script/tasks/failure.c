@@ -176,6 +176,9 @@ static void announce_uncaught(const struct task *task, const char *message, cons
     app->host->on_uncaught(app, task, task->where, message, traceback, app->errors + 1);
 }
 
+/* The arguments of a function that call_protected() calls. */
+enum { TASK_INDEX = 1, ERROR_INDEX };
+
 /* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
 static void call_protected(lua_State *L, lua_CFunction fn, struct task *task, int index)
 {
@@ -233,17 +236,17 @@ static struct task *find_final_task(struct task *task)
 }
 
 /* Reports an error that is certain to be uncaught, and marks it so that it is reported only once.
- * Expects the task at stack index 1 and its error at index 2. */
+ * Runs under call_protected(). */
 static int report_early(lua_State *L)
 {
-    struct task *task = lua_touserdata(L, 1);
+    struct task *task = lua_touserdata(L, TASK_INDEX);
     struct task *final = find_final_task(task);
-    if (final == NULL || is_reported(L, final, 2) || failure_is_superseded(task)) {
+    if (final == NULL || is_reported(L, final, ERROR_INDEX) || failure_is_superseded(task)) {
         return 0;
     }
     char text[FAILURE_TEXT_BYTES];
-    const char *message = failure_describe(task, report_text(L, 2), text);
-    mark_reported(L, task, final, 2);
+    const char *message = failure_describe(task, report_text(L, ERROR_INDEX), text);
+    mark_reported(L, task, final, ERROR_INDEX);
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
     announce_uncaught(final, message, lua_tostring(L, -1));
@@ -454,12 +457,12 @@ void failure_on_later_error(lua_State *L, struct task *task, int index, const ch
     }
 }
 
-/* Expects the task at stack index 1 and its error at index 2. */
+/* Runs under call_protected(). */
 static int propagate_protected(lua_State *L)
 {
-    struct task *task = lua_touserdata(L, 1);
-    if (!task_is_cancellation(L, task, 2)) {
-        task->ending.is_error_delivered = propagate(L, task, 2);
+    struct task *task = lua_touserdata(L, TASK_INDEX);
+    if (!task_is_cancellation(L, task, ERROR_INDEX)) {
+        task->ending.is_error_delivered = propagate(L, task, ERROR_INDEX);
     }
     return 0;
 }
@@ -479,6 +482,8 @@ void failure_on_finish(lua_State *L, struct task *task, int index)
         propagate(L, task, index);
     }
 }
+
+/* ---- callbacks ------------------------------------------------------------------------------- */
 
 void failure_set_callback_problem(struct task *task, const struct callback_problem *problem)
 {

@@ -489,6 +489,8 @@ void task_wake(struct task *task, enum task_wake wake)
     task_make_ready(task);
 }
 
+/* ---- finding tasks --------------------------------------------------------------------------- */
+
 struct task *task_find(const struct app *app, uint64_t id)
 {
     if (id == 0) {
