@@ -91,18 +91,19 @@ static void select_case(struct suite *s, const struct suite_options *o,
     if (!passes_filters(o, c->name)) {
         return;
     }
-    s->cases = alloc_resize(s->cases, s->cases_count + 1, sizeof *s->cases);
-    struct suite_case *chosen = &s->cases[s->cases_count++];
-    *chosen = (struct suite_case){.file = file, .number = number};
-    if (o->real ? c->real : c->sim) {
-        choose_seeds(chosen, o);
-        if (chosen->runs == 0) {
-            s->cases_count--; /* Its only seed was omitted. */
+    struct suite_case chosen = {.file = file, .number = number};
+    const bool supports_mode = o->real ? c->real : c->sim;
+    if (supports_mode) {
+        choose_seeds(&chosen, o);
+        if (chosen.runs == 0) {
+            return; /* Its only seed was omitted. */
         }
     } else {
-        buffer_add_format(&chosen->skip_reason, "needs mode \"%s\"", o->real ? "sim" : "real");
-        chosen->skipped = 1;
+        buffer_add_format(&chosen.skip_reason, "needs mode \"%s\"", o->real ? "sim" : "real");
+        chosen.skipped = 1;
     }
+    s->cases = alloc_resize(s->cases, s->cases_count + 1, sizeof *s->cases);
+    s->cases[s->cases_count++] = chosen;
 }
 
 void suite_select(struct suite *s, const struct suite_options *options)
@@ -124,13 +125,13 @@ struct runner {
 };
 
 /* Maps a job number to its case and run index. */
-static struct suite_case *find_job_case(struct suite *s, uint64_t job, uint64_t *run)
+static struct suite_case *find_job_case(struct suite *s, uint64_t job, uint64_t *run_index)
 {
     uint32_t i = 0;
     while (job >= s->cases[i].runs) {
         job -= s->cases[i++].runs;
     }
-    *run = job;
+    *run_index = job;
     return &s->cases[i];
 }
 
@@ -140,13 +141,13 @@ static void write_line(void *ctx, const char *line)
 }
 
 static struct scenario_run make_run(const struct runner *r, const struct suite_case *c,
-                                    uint64_t number)
+                                    uint64_t run_index)
 {
     return (struct scenario_run){
         .file = c->file,
         .number = c->number,
         .real = r->options->real,
-        .seed = c->first_seed + number,
+        .seed = c->first_seed + run_index,
         .schedule = r->options->schedule,
         .program = r->options->program,
         .tmp_dir = r->options->tmp_dir,
@@ -160,9 +161,9 @@ static struct scenario_run make_run(const struct runner *r, const struct suite_c
 static int run_job(void *ctx, uint64_t job, int pipe_end)
 {
     const struct runner *r = ctx;
-    uint64_t number;
-    const struct suite_case *c = find_job_case(r->suite, job, &number);
-    struct scenario_run run = make_run(r, c, number);
+    uint64_t run_index;
+    const struct suite_case *c = find_job_case(r->suite, job, &run_index);
+    struct scenario_run run = make_run(r, c, run_index);
     FILE *trace = r->options->trace != NULL ? fopen(r->options->trace, "a") : NULL;
     if (trace != NULL) {
         fprintf(trace, "# %s: %s, seed %" PRIu64 "\n", c->file->path,
@@ -200,7 +201,7 @@ static void add_failed_seed(struct suite_case *c, struct scenario_result *result
     }
 }
 
-static void replace(struct buffer *out, const struct buffer *contents)
+static void copy_buffer(struct buffer *out, const struct buffer *contents)
 {
     buffer_clear(out);
     buffer_add_bytes(out, buffer_bytes(contents));
@@ -234,11 +235,11 @@ static void add_totals(struct suite *s, struct suite_case *c, const struct scena
 /* Fails every run of the test, because the check has matched nothing in any of them. */
 static void fail_unmatched(struct suite_case *c, const struct check_match *check)
 {
-    for (uint64_t number = 0; number < c->runs; number++) {
+    for (uint64_t run_index = 0; run_index < c->runs; run_index++) {
         struct scenario_result result = {.outcome = SCENARIO_FAILED,
-                                         .seed = c->first_seed + number};
-        replace(&result.where, &check->where);
-        replace(&result.message, &check->message);
+                                         .seed = c->first_seed + run_index};
+        copy_buffer(&result.where, &check->where);
+        copy_buffer(&result.message, &check->message);
         add_failed_seed(c, &result);
         scenario_result_close(&result);
     }
@@ -278,7 +279,7 @@ static void add_outcome(struct suite_case *c, bool is_first_run, struct scenario
         break;
     case SCENARIO_SKIPPED:
         c->skipped++;
-        replace(&c->skip_reason, &result->message);
+        copy_buffer(&c->skip_reason, &result->message);
         break;
     }
 }
@@ -289,7 +290,7 @@ static void keep_exploration(struct suite_case *c, const struct scenario_result 
 {
     const bool is_lowest = c->exploration.size == 0 || result->seed < c->exploration_seed;
     if (result->exploration.size > 0 && is_lowest) {
-        replace(&c->exploration, &result->exploration);
+        copy_buffer(&c->exploration, &result->exploration);
         c->exploration_seed = result->seed;
     }
 }
@@ -312,18 +313,18 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
         return false;
     }
     struct runner *r = ctx;
-    uint64_t number;
-    struct suite_case *c = find_job_case(r->suite, end->number, &number);
-    const struct scenario_run run = make_run(r, c, number);
+    uint64_t run_index;
+    struct suite_case *c = find_job_case(r->suite, end->number, &run_index);
+    const struct scenario_run run = make_run(r, c, run_index);
     struct scenario_result result;
     scenario_result_of_job(&run, end, time_limit_ms(r->options), &result);
     c->done++;
     add_totals(r->suite, c, &result, end->duration_us);
     keep_exploration(c, &result);
-    if (number == 0) {
-        replace(&c->notes, &result.notes);
+    if (run_index == 0) {
+        copy_buffer(&c->notes, &result.notes);
     }
-    add_outcome(c, number == 0, &result);
+    add_outcome(c, run_index == 0, &result);
     scenario_result_close(&result);
     report_finished_cases(r);
     return true;
@@ -390,6 +391,27 @@ static void mark_interrupted(struct suite_case *c)
     }
 }
 
+/* Reports the tests that remain after the ordinary runs, and first runs their searches. Each search
+ * uses all jobs, so they run one at a time. */
+static enum err finish_remaining_cases(struct runner *r, struct errmsg *errmsg)
+{
+    enum err err = ERR_OK;
+    for (; err == ERR_OK && r->reported < r->suite->cases_count; r->reported++) {
+        struct suite_case *c = &r->suite->cases[r->reported];
+        const bool is_searched = needs_search(r, c);
+        if (is_searched && !jobs_are_interrupted()) {
+            err = search(r, c, errmsg);
+        }
+        if (jobs_are_interrupted() && (is_searched || c->done < c->runs)) {
+            mark_interrupted(c);
+        }
+        if (err == ERR_OK) {
+            finish_case(r, c);
+        }
+    }
+    return err;
+}
+
 enum err suite_run(struct suite *s, const struct suite_options *options,
                    const struct suite_observer *observer, struct errmsg *errmsg)
 {
@@ -407,19 +429,8 @@ enum err suite_run(struct suite *s, const struct suite_options *options,
         o.count += s->cases[i].runs;
     }
     enum err err = jobs_run(&o, errmsg);
-    /* Each search uses all jobs, so the searches follow the ordinary runs, one at a time. */
-    for (; err == ERR_OK && r.reported < s->cases_count; r.reported++) {
-        struct suite_case *c = &s->cases[r.reported];
-        const bool is_searched = needs_search(&r, c);
-        if (is_searched && !jobs_are_interrupted()) {
-            err = search(&r, c, errmsg);
-        }
-        if (jobs_are_interrupted() && (is_searched || c->done < c->runs)) {
-            mark_interrupted(c);
-        }
-        if (err == ERR_OK) {
-            finish_case(&r, c);
-        }
+    if (err == ERR_OK) {
+        err = finish_remaining_cases(&r, errmsg);
     }
     s->duration_us = clock_now_us(&clock) - start_us;
     return err;

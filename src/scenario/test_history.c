@@ -125,7 +125,12 @@ static struct slice format_value(struct bytes raw)
     return copy;
 }
 
-static struct slice text_field(struct bytes map, const char *name)
+static bool has_field(struct bytes map, const char *name)
+{
+    return view_get(map, name).size > 0;
+}
+
+static struct slice copy_text_field(struct bytes map, const char *name)
 {
     struct bytes raw = view_get(map, name);
     struct reader r = reader_of(raw);
@@ -135,11 +140,11 @@ static struct slice text_field(struct bytes map, const char *name)
 /* Excludes the keys selected by {prefix =} or {from =, to =}. */
 static void exclude_range(struct test_history *h, struct bytes args)
 {
-    bool is_prefix = view_get(args, "prefix").size > 0;
+    bool is_prefix = has_field(args, "prefix");
     h->ranges = alloc_resize(h->ranges, h->ranges_count + 1, sizeof *h->ranges);
     h->ranges[h->ranges_count++] =
-        (struct excluded_range){.from = text_field(args, is_prefix ? "prefix" : "from"),
-                                .to = text_field(args, "to"),
+        (struct excluded_range){.from = copy_text_field(args, is_prefix ? "prefix" : "from"),
+                                .to = copy_text_field(args, "to"),
                                 .is_prefix = is_prefix};
 }
 
@@ -160,11 +165,10 @@ static void exclude_affected_keys(struct test_history *h, struct bytes args)
         struct slice name = format_value(key);
         exclude_key(h, slice_bytes(name));
         slice_close(&name);
-    } else if (view_get(args, "ops").size > 0 || view_get(args, "compare").size > 0) {
+    } else if (has_field(args, "ops") || has_field(args, "compare")) {
         exclude_operations(h, view_get(args, "ops"));
         exclude_operations(h, view_get(args, "otherwise"));
-    } else if (view_get(args, "prefix").size > 0 || view_get(args, "from").size > 0 ||
-               view_get(args, "to").size > 0) {
+    } else if (has_field(args, "prefix") || has_field(args, "from") || has_field(args, "to")) {
         exclude_range(h, args);
     }
 }
