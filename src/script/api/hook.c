@@ -24,14 +24,34 @@ static struct hook *check_hook(lua_State *L)
     return luaL_checkudata(L, 1, HOOK_TYPE);
 }
 
+static bool is_commit_event(const char *event)
+{
+    return strcmp(event, "commit") == 0;
+}
+
+static bool is_custom_event(const char *event)
+{
+    return strchr(event, '.') != NULL;
+}
+
 /* ---- options --------------------------------------------------------------------------------- */
 
-/* Reads a duration in ms from the optional table at index and returns it in microseconds. */
-static uint64_t get_duration_option(lua_State *L, int index, const char *key, uint64_t default_ms)
+/* Stack index of the optional table of options of on(), observe() and while_leader(). */
+enum { OPTIONS = 3 };
+
+/* Returns true if the option is set, and then its value is on top of the stack. Otherwise this may
+ * push nil. */
+static bool push_option(lua_State *L, const char *key)
+{
+    return lua_istable(L, OPTIONS) && lua_getfield(L, OPTIONS, key) != LUA_TNIL;
+}
+
+/* Reads a duration in ms from the options and returns it in microseconds. */
+static uint64_t get_duration_option(lua_State *L, const char *key, uint64_t default_ms)
 {
     uint64_t ms = default_ms;
-    if (lua_istable(L, index)) {
-        if (lua_getfield(L, index, key) != LUA_TNIL) {
+    if (lua_istable(L, OPTIONS)) {
+        if (lua_getfield(L, OPTIONS, key) != LUA_TNIL) {
             int ok;
             lua_Number value = lua_tonumberx(L, -1, &ok);
             if (!ok || !(value >= 0 && value <= DURATION_MS_MAX)) { /* also rejects NaN */
@@ -44,11 +64,11 @@ static uint64_t get_duration_option(lua_State *L, int index, const char *key, ui
     return ms * 1000;
 }
 
-static bool get_bool_option(lua_State *L, int index, const char *key)
+static bool get_bool_option(lua_State *L, const char *key)
 {
     bool on = false;
-    if (lua_istable(L, index)) {
-        lua_getfield(L, index, key);
+    if (lua_istable(L, OPTIONS)) {
+        lua_getfield(L, OPTIONS, key);
         on = lua_toboolean(L, -1);
         lua_pop(L, 1);
     }
@@ -56,11 +76,11 @@ static bool get_bool_option(lua_State *L, int index, const char *key)
 }
 
 /* Returns a string option, borrowed from the options table. */
-static const char *get_string_option(lua_State *L, int index, const char *key, size_t size_max)
+static const char *get_string_option(lua_State *L, const char *key, size_t size_max)
 {
     const char *text = NULL;
-    if (lua_istable(L, index)) {
-        int type = lua_getfield(L, index, key);
+    if (lua_istable(L, OPTIONS)) {
+        int type = lua_getfield(L, OPTIONS, key);
         if (type != LUA_TNIL && type != LUA_TSTRING) {
             luaL_error(L, "option %s must be a string", key);
         }
@@ -125,8 +145,7 @@ static void push_event_name_error(lua_State *L, const char *event)
         names[count] = event_kinds[count].name;
     }
     names[count] = NULL;
-    const bool is_custom = strchr(event, '.') != NULL;
-    if (is_custom || is_listed(event, names)) {
+    if (is_custom_event(event) || is_listed(event, names)) {
         lua_pushnil(L);
         return;
     }
@@ -158,27 +177,27 @@ static const char *check_event(lua_State *L, int index)
     return event;
 }
 
-/* Copies one of the commit filter's name fields from the options at index 3. Stack: [-0, +0]. */
+/* Copies one of the commit filter's name fields from the options. Stack: [-0, +0]. */
 static void get_filter_option(lua_State *L, const char *event, const char *key, char *out,
                               size_t capacity)
 {
-    const char *name = get_string_option(L, 3, key, capacity);
+    const char *name = get_string_option(L, key, capacity);
     if (name == NULL) {
         return;
     }
-    if (name[0] == 0 || strcmp(event, "commit") != 0) {
+    if (name[0] == 0 || !is_commit_event(event)) {
         luaL_error(L, "option %s must not be empty and requires a commit hook", key);
     }
     text_copy(out, capacity, name);
 }
 
-/* Reads the option `fields` from the options at index 3. Stack: [-0, +0]. */
+/* Reads the option `fields`. Stack: [-0, +0]. */
 static commit_fields get_fields_option(lua_State *L, const char *event)
 {
     int top = lua_gettop(L);
     commit_fields fields = COMMIT_FIELDS_ALL;
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "fields") != LUA_TNIL) {
-        if (!lua_istable(L, -1) || strcmp(event, "commit") != 0) {
+    if (push_option(L, "fields")) {
+        if (!lua_istable(L, -1) || !is_commit_event(event)) {
             luaL_error(L, "option fields must be a list of names and requires a commit hook");
         }
         fields = commit_event_check_fields(L, top + 1);
@@ -187,15 +206,15 @@ static commit_fields get_fields_option(lua_State *L, const char *event)
     return fields;
 }
 
-/* Returns the option `batch` from the options at index 3, or 0. Stack: [-0, +0]. */
+/* Returns the option `batch`, or 0. Stack: [-0, +0]. */
 static uint32_t get_batch_option(lua_State *L, const char *event)
 {
     enum { BATCH_MAX = 1000 };
     const int top = lua_gettop(L);
     lua_Integer count = 0;
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "batch") != LUA_TNIL) {
+    if (push_option(L, "batch")) {
         count = lua_tointeger(L, -1);
-        if (count < 1 || count > BATCH_MAX || strcmp(event, "commit") != 0) {
+        if (count < 1 || count > BATCH_MAX || !is_commit_event(event)) {
             luaL_error(L, "option batch must be an integer from 1 to %d and requires a commit hook",
                        BATCH_MAX);
         }
@@ -216,7 +235,7 @@ static void check_room_for_hook(lua_State *L)
     }
 }
 
-/* Reads the options at index 3, except for include_rejected and on_gap. The result borrows strings
+/* Reads the options, except for include_rejected and on_gap. The result borrows strings
  * from the arguments. May leave values on the stack. */
 static struct hook_spec read_hook_spec(lua_State *L, const char *event)
 {
@@ -224,28 +243,28 @@ static struct hook_spec read_hook_spec(lua_State *L, const char *event)
                                           "timeout_ms", "from_index",       "machine", "cmd",
                                           "fields",     "include_rejected", "on_gap",  "batch",
                                           NULL};
-    api_check_options(L, 3, options);
+    api_check_options(L, OPTIONS, options);
     struct hook_spec spec = {
         .event = event,
-        .name = get_string_option(L, 3, "name", SCRIPT_NAME_MAX),
-        .once = get_bool_option(L, 3, "once"),
-        .replay = get_bool_option(L, 3, "replay"),
-        .timeout_us = get_duration_option(L, 3, "timeout_ms", DEFAULT_TIMEOUT_MS),
+        .name = get_string_option(L, "name", SCRIPT_NAME_MAX),
+        .once = get_bool_option(L, "once"),
+        .replay = get_bool_option(L, "replay"),
+        .timeout_us = get_duration_option(L, "timeout_ms", DEFAULT_TIMEOUT_MS),
         .fields = get_fields_option(L, event),
         .batch_max = get_batch_option(L, event),
     };
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
+    if (push_option(L, "priority")) {
         spec.priority = luaL_checkinteger(L, -1);
     }
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "from_index") != LUA_TNIL) {
+    if (push_option(L, "from_index")) {
         lua_Integer from = luaL_checkinteger(L, -1);
-        luaL_argcheck(L, from > 0 && strcmp(event, "commit") == 0, 3,
+        luaL_argcheck(L, from > 0 && is_commit_event(event), OPTIONS,
                       "from_index must be a positive log index and requires a commit hook");
         spec.from_index = (uint64_t)from;
     }
     get_filter_option(L, event, "machine", spec.filter.machine, sizeof spec.filter.machine);
     get_filter_option(L, event, "cmd", spec.filter.command, sizeof spec.filter.command);
-    luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
+    luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, OPTIONS,
                   "only state events can be replayed");
     return spec;
 }
@@ -259,12 +278,12 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     struct hook_spec spec = read_hook_spec(L, event);
     spec.group = is_ordered ? event_group_of(event) : GROUP_NONE;
     spec.owner = owner;
-    const bool is_commit = strcmp(event, "commit") == 0;
-    spec.filter.includes_rejected = get_bool_option(L, 3, "include_rejected");
+    const bool is_commit = is_commit_event(event);
+    spec.filter.includes_rejected = get_bool_option(L, "include_rejected");
     if (spec.filter.includes_rejected && !is_commit) {
         luaL_error(L, "option include_rejected requires a commit hook");
     }
-    const bool handles_gaps = lua_istable(L, 3) && lua_getfield(L, 3, "on_gap") != LUA_TNIL;
+    const bool handles_gaps = push_option(L, "on_gap");
     if (handles_gaps && (!is_commit || !lua_isfunction(L, -1))) {
         luaL_error(L, "option on_gap must be a function and requires a commit hook");
     }
@@ -277,7 +296,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
         /* Only an explicit timeout extends the time for which a shutdown waits. */
         struct app *app = thread_app(L);
         app->shutdown_hook_us =
-            max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
+            max_u64(app->shutdown_hook_us, get_duration_option(L, "timeout_ms", 0));
     }
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);
@@ -331,12 +350,12 @@ static int core_while_leader(lua_State *L)
     const char *name = luaL_checklstring(L, 1, &size);
     luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
     luaL_checktype(L, 2, LUA_TFUNCTION);
-    api_check_options(L, 3, options);
+    api_check_options(L, OPTIONS, options);
     struct hook_spec spec = {.event = "while_leader", .name = name};
-    uint64_t grace_us = get_duration_option(L, 3, "grace_ms", DEFAULT_GRACE_MS);
-    uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
-    bool is_interruptible = get_bool_option(L, 3, "interruptible");
-    const char *reaction = get_string_option(L, 3, "on_error", REACTION_BYTES_MAX);
+    uint64_t grace_us = get_duration_option(L, "grace_ms", DEFAULT_GRACE_MS);
+    uint64_t settle_us = get_duration_option(L, "settle_ms", 0);
+    bool is_interruptible = get_bool_option(L, "interruptible");
+    const char *reaction = get_string_option(L, "on_error", REACTION_BYTES_MAX);
     int on_error = LEAD_RETRY;
     if (reaction != NULL) {
         lua_pushstring(L, reaction);
@@ -389,7 +408,7 @@ static int core_starts_with_node(lua_State *L)
 static int core_emit(lua_State *L)
 {
     const char *event = check_event(L, 1);
-    luaL_argcheck(L, strchr(event, '.') != NULL, 1, "custom event names must contain a '.'");
+    luaL_argcheck(L, is_custom_event(event), 1, "custom event names must contain a '.'");
     struct buffer fields = {0};
     struct errmsg errmsg = {0};
     lua_settop(L, 2);

@@ -63,6 +63,18 @@ static size_t read_connection_arguments(lua_State *L, struct http_spec *spec)
     return pems_size;
 }
 
+/* Reads timeout_ms and max_bytes of http_request(). */
+static void read_limit_arguments(lua_State *L, struct http_spec *spec)
+{
+    lua_Integer timeout_ms = luaL_checkinteger(L, 5), reply_max = luaL_checkinteger(L, 6);
+    luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 5,
+                  "timeout_ms must be at least 1");
+    luaL_argcheck(L, reply_max >= 0 && reply_max <= HTTP_BODY_BYTES_MAX, 6,
+                  lua_pushfstring(L, "max_bytes must be between 0 and %d MiB", BODY_MIB_MAX));
+    spec->timeout_us = (uint64_t)timeout_ms * US_PER_MS;
+    spec->reply_bytes_max = (size_t)reply_max;
+}
+
 static void set_lookup_label(const struct app *app, struct http_spec *spec)
 {
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
@@ -90,11 +102,7 @@ static int core_http_request(lua_State *L)
     const char *body = luaL_checklstring(L, 4, &body_size);
     luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4,
                   lua_pushfstring(L, "body exceeds %d MiB", BODY_MIB_MAX));
-    lua_Integer timeout_ms = luaL_checkinteger(L, 5), reply_max = luaL_checkinteger(L, 6);
-    luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 5,
-                  "timeout_ms must be at least 1");
-    luaL_argcheck(L, reply_max >= 0 && reply_max <= HTTP_BODY_BYTES_MAX, 6,
-                  lua_pushfstring(L, "max_bytes must be between 0 and %d MiB", BODY_MIB_MAX));
+    read_limit_arguments(L, &spec);
     const struct http_port *port = get_http_port(L);
     struct task *task = task_require_waitable(L);
     api_lead_require(L, task);
@@ -108,11 +116,10 @@ static int core_http_request(lua_State *L)
     spec.url = &url;
     set_lookup_label(task->app, &spec);
     spec.body = bytes_of(body, body_size);
-    spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
-    spec.reply_bytes_max = (size_t)reply_max;
     /* The largest acceptable response counts in advance toward SCRIPT_REQUESTS_BYTES_MAX. */
     const size_t size_bytes = body_size + pems_size + spec.reply_bytes_max;
-    uint64_t call = request_begin(L, (struct request_cost){REQUEST_HTTP, size_bytes});
+    uint64_t call =
+        request_begin(L, (struct request_cost){.kind = REQUEST_HTTP, .size_bytes = size_bytes});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
@@ -131,6 +138,12 @@ static void set_handler(lua_State *L, uint64_t id)
     lua_insert(L, -2);
     lua_rawseti(L, -2, (lua_Integer)id);
     lua_pop(L, 1);
+}
+
+static void clear_handler(lua_State *L, uint64_t id)
+{
+    lua_pushnil(L);
+    set_handler(L, id);
 }
 
 /* Parses the cross_origin option. The default allows only GET and HEAD across origins. */
@@ -186,14 +199,24 @@ static int core_http_route(lua_State *L)
         return 2;
     }
     if (replaced != 0) {
-        lua_pushnil(L);
-        set_handler(L, replaced);
+        clear_handler(L, replaced);
     }
     lua_pushvalue(L, 3);
     set_handler(L, id);
     lua_pushinteger(L, (lua_Integer)id);
     return 1;
 }
+
+/* http_unroute(id) */
+static int core_http_unroute(lua_State *L)
+{
+    lua_Integer id = luaL_checkinteger(L, 1);
+    route_remove(thread_app(L), (uint64_t)id);
+    clear_handler(L, (uint64_t)id);
+    return 0;
+}
+
+/* ---- deferred and streamed responses --------------------------------------------------------- */
 
 /* http_stream(status, {name, value, ...}) -> id | nil, err
  * Starts a chunked response to the current task's request. Fails if the request is no longer
@@ -348,15 +371,7 @@ static int core_http_receive(lua_State *L)
     return receive_message(L, LUA_OK, 0);
 }
 
-/* http_unroute(id) */
-static int core_http_unroute(lua_State *L)
-{
-    lua_Integer id = luaL_checkinteger(L, 1);
-    route_remove(thread_app(L), (uint64_t)id);
-    lua_pushnil(L);
-    set_handler(L, (uint64_t)id);
-    return 0;
-}
+/* ---- registration ---------------------------------------------------------------------------- */
 
 void api_http_prepare(lua_State *L)
 {

@@ -69,8 +69,8 @@ static const char *limit_by_leadership(const struct task *task, uint64_t *until_
 
 /* Checks the leases of the current task and of a socket's owner. *until_us is the deadline of their
  * locks, and becomes the deadline of all leases. Errors: NOT_LEADER, FENCED. */
-static enum err check_leases(struct script_host *host, const struct task *owner, uint64_t *until_us,
-                             struct errmsg *errmsg)
+static enum err limit_by_leases(struct script_host *host, const struct task *owner,
+                                uint64_t *until_us, struct errmsg *errmsg)
 {
     const char *reason = limit_by_leadership(host->current, until_us);
     if (reason == NULL) {
@@ -108,6 +108,20 @@ static uint64_t compute_timeout_us(const struct script_host *host, uint64_t unti
     return until_us > now_us ? until_us - now_us : 1;
 }
 
+/* Reports the overuse and returns ERR_BUSY if the app may not open another socket. */
+static enum err admit_socket(struct app *app, const struct sockets_port *port,
+                             struct errmsg *errmsg)
+{
+    if (app->sockets_count >= port->per_app_max) {
+        overuse_on_limit(app, port->per_app_max, "open sockets");
+        return err_format(
+            errmsg, ERR_BUSY,
+            "this app already has %u open sockets; close those that it no longer needs",
+            port->per_app_max);
+    }
+    return ERR_OK;
+}
+
 /* socket_connect(record, owner, host, port, is_datagram, until_ms, lease_ms) -> true | nil, err
  * Sets record.id before it blocks, so that the socket can be closed if the task is canceled. */
 static int core_socket_connect(lua_State *L)
@@ -116,7 +130,7 @@ static int core_socket_connect(lua_State *L)
     struct app *app = thread_app(L);
     luaL_checktype(L, 1, LUA_TTABLE);
     struct task *owner = luaL_checkudata(L, 2, TASK_TYPE);
-    uint64_t until_us = check_deadline_us(L, 6), lease_us = check_deadline_us(L, 7);
+    uint64_t until_us = check_deadline_us(L, 6), lease_until_us = check_deadline_us(L, 7);
     const uint64_t timeout_us = compute_timeout_us(app->host, until_us);
     struct socket_spec spec = {.host = luaL_checkstring(L, 3),
                                .port = (uint16_t)luaL_checkinteger(L, 4),
@@ -129,12 +143,9 @@ static int core_socket_connect(lua_State *L)
         return report_fail(L, ERR_CANCELED, "the task that created the socket has finished");
     }
     struct errmsg errmsg;
-    enum err e = check_leases(app->host, owner, &lease_us, &errmsg);
-    if (e == ERR_OK && app->sockets_count >= port->per_app_max) {
-        overuse_on_limit(app, port->per_app_max, "open sockets");
-        e = err_format(&errmsg, ERR_BUSY,
-                       "this app already has %u open sockets; close those that it no longer needs",
-                       port->per_app_max);
+    enum err e = limit_by_leases(app->host, owner, &lease_until_us, &errmsg);
+    if (e == ERR_OK) {
+        e = admit_socket(app, port, &errmsg);
     }
     if (e != ERR_OK) {
         return report_fail(L, e, errmsg.text);
@@ -253,7 +264,7 @@ static int fail_socket(lua_State *L, struct script_socket *s, enum err err, cons
 static int core_socket_send(lua_State *L)
 {
     struct script_socket *s = find_socket(L);
-    uint64_t lease_us = check_deadline_us(L, 3);
+    uint64_t lease_until_us = check_deadline_us(L, 3);
     size_t size, sent = 0, offset = (size_t)luaL_checkinteger(L, 5);
     const char *data = luaL_checklstring(L, 4, &size);
     luaL_argcheck(L, offset <= size, 5, "out of range");
@@ -266,10 +277,10 @@ static int core_socket_send(lua_State *L)
         return task_yield(L, on_ready);
     }
     struct errmsg errmsg;
-    enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
+    enum err e = limit_by_leases(task->app->host, s->owner, &lease_until_us, &errmsg);
     if (e == ERR_OK) {
-        s->until_us = lease_us;
-        s->has_leased_data = lease_us != UINT64_MAX;
+        s->until_us = lease_until_us;
+        s->has_leased_data = lease_until_us != UINT64_MAX;
         e = get_port(L)->send(s->handle, bytes_of(data + offset, size - offset), &sent, &errmsg);
         s->is_sending = !s->is_datagram && offset + sent < size;
     }
@@ -289,7 +300,7 @@ static int core_socket_send(lua_State *L)
 static int core_socket_receive(lua_State *L)
 {
     struct script_socket *s = find_socket(L);
-    uint64_t lease_us = check_deadline_us(L, 3);
+    uint64_t lease_until_us = check_deadline_us(L, 3);
     struct task *task = task_require_waitable(L);
     if (s == NULL) {
         return fail_closed(L);
@@ -300,7 +311,7 @@ static int core_socket_receive(lua_State *L)
     uint8_t data[SOCKET_CHUNK_BYTES];
     size_t size = 0;
     struct errmsg errmsg;
-    enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
+    enum err e = limit_by_leases(task->app->host, s->owner, &lease_until_us, &errmsg);
     if (e == ERR_OK) {
         e = get_port(L)->receive(s->handle, data, &size, &errmsg);
     }
