@@ -50,6 +50,12 @@ static void enter_phase(struct handover *h, enum handover_phase phase)
     deadline_clear(&h->host->deadlines, &h->timeout);
 }
 
+static void begin_drain(struct handover *h)
+{
+    h->old->phase = APP_PAUSED;
+    enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
+}
+
 /* Returns true if the app has a running call that the drain phase waits for. */
 static bool has_call_to_drain(const struct app *app)
 {
@@ -62,14 +68,19 @@ static bool has_call_to_drain(const struct app *app)
     return false;
 }
 
-static void start_main_chunk(struct handover *h)
+/* mk.saved can carry a secret of the old generation into a new one that has none of its own. */
+static void inherit_secrets(struct handover *h)
 {
-    /* mk.saved can carry a secret of the old generation into a new one that has none of its own. */
     bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
     if (old_has_secrets && h->saved.size > 0 && h->staged->withheld_error == NULL) {
         app_add_secrets(h->staged, "a secret in mk.saved", (struct bytes){0});
         secrets_add_all(&h->staged->secrets, h->old->secrets);
     }
+}
+
+static void start_main_chunk(struct handover *h)
+{
+    inherit_secrets(h);
     struct task *task;
     TAILQ_FOREACH (task, &h->staged->tasks, app_link) {
         if (task->role == TASK_MAIN) {
@@ -127,16 +138,21 @@ static int restore_saved(lua_State *L)
     return 0;
 }
 
+static bool has_error(const struct handover *h)
+{
+    return h->errmsg.text[0] != 0;
+}
+
 static void on_save_finished(struct task *task)
 {
     struct handover *h = task->owner;
     struct save_args save_args = {.handover = h, .task = task};
     if (!app_protect(h->old, encode_saved, &save_args)) {
         err_format(&h->errmsg, ERR_TOO_LARGE, "not enough memory for the mk.on_reload result");
-    } else if (h->errmsg.text[0] == 0 && !app_protect(h->staged, restore_saved, h)) {
+    } else if (!has_error(h) && !app_protect(h->staged, restore_saved, h)) {
         err_format(&h->errmsg, ERR_TOO_LARGE, "not enough memory for mk.saved");
     }
-    if (h->errmsg.text[0] != 0) {
+    if (has_error(h)) {
         enter_phase(h, PHASE_FAILED);
     } else {
         h->old_role = RELOAD_ROLE_INPUT;
@@ -177,10 +193,13 @@ static void begin_save(struct handover *h)
 
 /* ---- stopping the old generation ------------------------------------------------------------- */
 
-/* Cancels the top-level tasks that are daemons, or those that are not. Calls and leader-only work
- * are left to cancel_calls() and lead_stop(). */
-static void cancel_root_tasks(struct app *app, bool is_daemon)
+enum root_tasks { REGULAR_TASKS, DAEMON_TASKS };
+
+/* Cancels the top-level tasks of one kind. Calls and leader-only work are left to cancel_calls()
+ * and lead_stop(). */
+static void cancel_root_tasks(struct app *app, enum root_tasks kind)
 {
+    const bool is_daemon = kind == DAEMON_TASKS;
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
         if (task->parent == NULL && !task_has(task, TRAIT_DRAINED) && task->lead == NULL &&
@@ -257,7 +276,7 @@ static void stop_old_generation(struct handover *h)
         }
     }
     cancel_calls(h->old); /* not canceled earlier, in case the reload failed */
-    cancel_root_tasks(h->old, false);
+    cancel_root_tasks(h->old, REGULAR_TASKS);
     app_protect(h->old, spawn_cleanup_task, h);
     h->old->phase = APP_STOPPING;
 }
@@ -299,7 +318,7 @@ static void emit_reload_event(const struct handover *h)
 }
 
 /* Appends the changed configuration keys and returns their count. */
-static uint32_t changed_keys(const struct handover *h, struct buffer *keys)
+static uint32_t write_changed_keys(const struct handover *h, struct buffer *keys)
 {
     if (h->old == NULL || h->spec == NULL) {
         return 0;
@@ -331,7 +350,7 @@ static void activate_generation(struct handover *h)
 {
     /* The keys and the outcome depend on the old generation, which replace_app() frees. */
     struct buffer keys = {0};
-    uint32_t keys_count = changed_keys(h, &keys);
+    uint32_t keys_count = write_changed_keys(h, &keys);
     h->outcome = name_activation(h);
     enter_phase(h, PHASE_DONE);
     if (h->staged != NULL) {
@@ -398,7 +417,7 @@ static void fail_handover(struct handover *h)
 /* ---- phase transitions ----------------------------------------------------------------------- */
 
 /* Creates the new generation with its main chunk held, and enters the first phase. */
-static void compile(struct handover *h)
+static void stage_generation(struct handover *h)
 {
     if (app_new(h->host, h->spec, APP_STAGED, &h->staged, &h->errmsg) != ERR_OK) {
         h->phase = PHASE_FAILED;
@@ -407,8 +426,7 @@ static void compile(struct handover *h)
     } else {
         h->staged->generation = h->old->generation + 1;
         h->old->successor_serial = h->staged->serial;
-        h->old->phase = APP_PAUSED;
-        enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
+        begin_drain(h);
     }
 }
 
@@ -426,7 +444,7 @@ static void keep_generation(struct handover *h, const char *outcome)
 static void finish_reconfiguration(struct handover *h)
 {
     struct buffer keys = {0};
-    uint32_t keys_count = changed_keys(h, &keys);
+    uint32_t keys_count = write_changed_keys(h, &keys);
     slice_close(&h->old->config);
     h->old->config = slice_copy(h->spec->config);
     keep_generation(h, "reconfigured");
@@ -447,7 +465,7 @@ static void reconfigure_step(struct handover *h)
         h->old_role = RELOAD_ROLE_INPUT;
         enter_phase(h, PHASE_FAILED);
     } else if (h->reconfiguration.outcome == RECONFIGURE_RESTART) {
-        compile(h);
+        stage_generation(h);
     }
 }
 
@@ -501,7 +519,7 @@ static void stop_step(struct handover *h)
         }
     } else if (!h->old->daemons_canceled && !has_regular_tasks(h->old)) {
         h->old->daemons_canceled = true;
-        cancel_root_tasks(h->old, true);
+        cancel_root_tasks(h->old, DAEMON_TASKS);
     }
 }
 
@@ -569,7 +587,7 @@ void handover_begin(struct handover *h, const struct script_app *spec)
             h->name);
         h->phase = PHASE_FAILED;
     } else if (needs_new_generation(h)) {
-        compile(h);
+        stage_generation(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
         app_add_secrets(h->old, spec->secrets, spec->secret_values);
         keep_generation(h, "unchanged");
@@ -584,8 +602,7 @@ void handover_begin(struct handover *h, const struct script_app *spec)
 
 void handover_begin_removal(struct handover *h)
 {
-    h->old->phase = APP_PAUSED;
-    enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
+    begin_drain(h);
 }
 
 void handover_shutdown(struct handover *h)

@@ -228,20 +228,20 @@ static void record_error(lua_State *L, int index, struct completion *completion)
     }
     /* The runtime's own handlers implement RPC methods, whose callers need the code. */
     const struct handler_call *call = completion->task->owner;
-    bool keeps_code = text != NULL && code != ERR_OK &&
-                      completion->task->outcome == TASK_RETURNED &&
-                      inspect_owns_topic(call->request.topic);
+    const bool is_error_object = text != NULL && code != ERR_OK;
+    const bool was_returned = completion->task->outcome == TASK_RETURNED;
+    const bool keeps_code =
+        is_error_object && was_returned && inspect_owns_topic(call->request.topic);
     completion->err = err_format(&completion->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
                                  text != NULL ? text : report_text(L, index));
 }
 
-/* Returns true if the result table at index holds nil, err. Pushes the second result in either
- * case. Stack: [-0, +1]. */
+/* Returns true if the result table at index holds nil, err. Stack: [-0, +0]. */
 static bool is_failure_result(lua_State *L, int index)
 {
     const bool has_value = lua_rawgeti(L, index, 1) != LUA_TNIL;
-    lua_pop(L, 1);
     const bool has_error = lua_rawgeti(L, index, 2) != LUA_TNIL;
+    lua_pop(L, 2);
     return !has_value && has_error;
 }
 
@@ -262,9 +262,9 @@ static int save_outcome(lua_State *L)
             break; /* The handler has returned nothing. */
         }
         if (is_failure_result(L, RESULT)) {
+            lua_rawgeti(L, RESULT, 2);
             record_error(L, VALUE, completion);
         } else {
-            lua_settop(L, RESULT);
             lua_rawgeti(L, RESULT, 1);
             completion->err = value_encode(L, VALUE, SCRIPT_MESSAGE_BYTES_MAX, &completion->result,
                                            &completion->errmsg);

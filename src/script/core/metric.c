@@ -74,6 +74,16 @@ static bool has_suffix(const char *name, const char *suffix)
     return size >= suffix_size && strcmp(name + size - suffix_size, suffix) == 0;
 }
 
+static bool has_histogram_suffix(const char *name)
+{
+    return has_suffix(name, "_bucket") || has_suffix(name, "_sum") || has_suffix(name, "_count");
+}
+
+static bool is_reserved_label(const char *name)
+{
+    return strncmp(name, "__", 2) == 0 || strcmp(name, "app") == 0 || strcmp(name, "le") == 0;
+}
+
 static enum err validate_spec(const struct metric_spec *spec, struct errmsg *errmsg)
 {
     if (!is_valid_name(spec->name)) {
@@ -82,16 +92,14 @@ static enum err validate_spec(const struct metric_spec *spec, struct errmsg *err
                           "starting with a digit",
                           spec->name, METRIC_TEXT_MAX);
     }
-    if (has_suffix(spec->name, "_bucket") || has_suffix(spec->name, "_sum") ||
-        has_suffix(spec->name, "_count")) {
+    if (has_histogram_suffix(spec->name)) {
         return err_format(errmsg, ERR_INVALID,
                           "invalid metric name '%s': the suffix is reserved for histograms",
                           spec->name);
     }
     for (uint32_t i = 0; i < spec->labels_count; i++) {
         const char *name = spec->labels[i].name;
-        if (!is_valid_name(name) || strncmp(name, "__", 2) == 0 || strcmp(name, "app") == 0 ||
-            strcmp(name, "le") == 0) {
+        if (!is_valid_name(name) || is_reserved_label(name)) {
             return err_format(errmsg, ERR_INVALID,
                               "invalid label '%.140s': use letters, digits or _, not starting with "
                               "a digit; app, le and __* are reserved",
@@ -297,29 +305,30 @@ static void register_series(struct metric *m, struct metric_family *family,
     family->is_sorted = false;
 }
 
-/* Handles a family whose type or buckets differ from spec. If all of its series belong to other
- * generations of this app, they are unregistered, which frees the family and sets *family to NULL.
- * Errors: EXISTS if another app or this generation has opened one. */
-static enum err resolve_conflicts(const struct app *app, const struct metric_spec *spec,
-                                  struct metric_family **family, struct errmsg *errmsg)
+static bool is_compatible(const struct metric_family *family, const struct metric_spec *spec)
 {
-    static const char *const kinds[] = {"counter", "gauge", "histogram"};
-    bool same_kind = (*family)->kind == spec->kind;
-    if (same_kind && has_bounds((*family)->series, spec)) {
-        return ERR_OK;
-    }
-    for (const struct metric *m = (*family)->series; m != NULL; m = m->hh.next) {
+    return family->kind == spec->kind && has_bounds(family->series, spec);
+}
+
+/* Frees a family that is incompatible with spec, provided that all of its series belong to other
+ * generations of this app. Errors: EXISTS if another app or this generation has opened one. */
+static enum err evict_family(const struct app *app, const struct metric_spec *spec,
+                             struct metric_family *family, struct errmsg *errmsg)
+{
+    static const char *const kinds[] = {[METRICS_COUNTER] = "counter",
+                                        [METRICS_GAUGE] = "gauge",
+                                        [METRICS_HISTOGRAM] = "histogram"};
+    for (const struct metric *m = family->series; m != NULL; m = m->hh.next) {
         if (strcmp(m->usage->app, app->name) != 0 || m->app_serial == app->serial) {
-            return err_format(errmsg, ERR_EXISTS,
-                              "metric '%s' is already registered as a %s%s by app '%s'", spec->name,
-                              kinds[(*family)->kind], same_kind ? " with different buckets" : "",
-                              m->usage->app);
+            return err_format(
+                errmsg, ERR_EXISTS, "metric '%s' is already registered as a %s%s by app '%s'",
+                spec->name, kinds[family->kind],
+                family->kind == spec->kind ? " with different buckets" : "", m->usage->app);
         }
     }
-    while (*family != NULL) {
-        if (unregister_series((*family)->series)) {
-            *family = NULL;
-        }
+    bool is_family_freed = false;
+    while (!is_family_freed) {
+        is_family_freed = unregister_series(family->series);
     }
     return ERR_OK;
 }
@@ -348,18 +357,11 @@ static void update_holder(struct metric *m, const struct app *app, uint64_t hold
     }
 }
 
-enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
-                     struct errmsg *errmsg)
+/* Returns a new reference to the series, which is created if necessary. family is NULL if it does
+ * not exist yet. A series beyond the app's limit is not exported. */
+static struct metric *acquire_series(struct app *app, const struct metric_spec *spec,
+                                     struct metric_family *family)
 {
-    struct script_host *host = app->host;
-    struct metric_family *family = find_family(host, spec->name);
-    enum err e = validate_spec(spec, errmsg);
-    if (e == ERR_OK && family != NULL) {
-        e = resolve_conflicts(app, spec, &family, errmsg);
-    }
-    if (e != ERR_OK) {
-        return e;
-    }
     struct buffer encoded_id = {0};
     write_id(app->name, spec, &encoded_id);
     struct bytes id = buffer_bytes(&encoded_id);
@@ -374,12 +376,29 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
         /* A new usage does not stay empty, because the first series of an app always fits. */
         struct metric_usage *usage = ensure_usage(app);
         if (usage->samples + count_samples(m) <= METRIC_SAMPLES_MAX) {
-            register_series(m, family != NULL ? family : add_family(host, spec), usage);
+            register_series(m, family != NULL ? family : add_family(app->host, spec), usage);
         } else {
             warn_series_limit(app, spec);
         }
     }
     buffer_close(&encoded_id);
+    return m;
+}
+
+enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
+                     struct errmsg *errmsg)
+{
+    struct script_host *host = app->host;
+    struct metric_family *family = find_family(host, spec->name);
+    enum err e = validate_spec(spec, errmsg);
+    if (e == ERR_OK && family != NULL && !is_compatible(family, spec)) {
+        e = evict_family(app, spec, family, errmsg);
+        family = NULL;
+    }
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct metric *m = acquire_series(app, spec, family);
     m->app_serial = app->serial;
     update_holder(m, app, spec->holder);
     host->metrics_changed = true;

@@ -160,17 +160,26 @@ static bool is_idle(const struct trace *t, const struct group *g)
     return t->last_seq - g->last_seq > records_max / IDLE_DIVISOR;
 }
 
+enum group_selection { ALL_GROUPS, IDLE_GROUPS };
+
 /* Cuts the groups, oldest first, down to a level until the trace has the target size. */
-static void trim_groups(struct trace *t, bool only_idle, size_t level_bytes, size_t target_bytes)
+static void trim_groups(struct trace *t, enum group_selection selection, size_t level_bytes,
+                        size_t target_bytes)
 {
     t->generation++;
     for (struct group *g = t->groups, *next; g != NULL && t->size_bytes > target_bytes; g = next) {
         next = g->hh.next;
-        if (only_idle && !is_idle(t, g)) {
+        if (selection == IDLE_GROUPS && !is_idle(t, g)) {
             continue;
         }
         trim_group(t, g, level_bytes);
     }
+}
+
+/* Each pass of make_room() cuts a sixteenth off the largest group. */
+static size_t lower_level(size_t largest_bytes)
+{
+    return largest_bytes / 16 * 15;
 }
 
 /* Applies rule 2 of trace.h. Frees a thirty-second of the trace at a time, which amortizes the
@@ -187,10 +196,11 @@ static void make_room(struct trace *t)
                 idle_bytes += sizeof *g + g->hh.keylen + g->size_bytes;
             }
         }
-        const bool only_idle = idle_bytes > t->bytes_max / 2;
-        /* Each pass lowers the level by a sixteenth of the largest group. */
-        const size_t top_bytes = only_idle ? largest_idle_bytes : largest_bytes;
-        trim_groups(t, only_idle, top_bytes / 16 * 15, target_bytes);
+        if (idle_bytes > t->bytes_max / 2) {
+            trim_groups(t, IDLE_GROUPS, lower_level(largest_idle_bytes), target_bytes);
+        } else {
+            trim_groups(t, ALL_GROUPS, lower_level(largest_bytes), target_bytes);
+        }
     }
 }
 
@@ -215,7 +225,7 @@ bool trace_remove_app(struct trace *t, const char *name)
 
 void trace_free(struct trace *t)
 {
-    trim_groups(t, false, 0, 0);
+    trim_groups(t, ALL_GROUPS, 0, 0);
     struct traced_app *app = t->apps, *next;
     HASH_CLEAR(hh, t->apps);
     for (; app != NULL; app = next) {
@@ -274,7 +284,8 @@ static uint8_t classify_subject(struct bytes subject)
             directory_hash = hash;
         }
     }
-    return (uint8_t)(directory_hash + (at < subject.size));
+    const bool has_digit = at < subject.size;
+    return (uint8_t)(has_digit ? directory_hash + 1 : directory_hash);
 }
 
 static struct group *ensure_group(struct trace *t, const struct trace_entry *entry)
@@ -368,9 +379,9 @@ struct trace_run trace_add(struct trace *t, const struct trace_entry *entry, uin
     return run;
 }
 
-bool trace_restore(struct trace *t, struct bytes page)
+static bool restore_records(struct trace *t, struct bytes records)
 {
-    struct reader r = reader_of(view_get(page, "records"));
+    struct reader r = reader_of(records);
     for (uint32_t left = read_array(&r); left > 0; left--) {
         struct trace_entry entry;
         read_entry(&r, &entry);
@@ -380,10 +391,12 @@ bool trace_restore(struct trace *t, struct bytes page)
         t->read_seq = t->last_seq + 1; /* A saved record is not merged with any other. */
         trace_add(t, &entry, 0);
     }
-    if (r.err != ERR_OK) {
-        return false;
-    }
-    r = reader_of(view_get(page, "discarded"));
+    return r.err == ERR_OK;
+}
+
+static bool restore_discarded(struct trace *t, struct bytes discarded)
+{
+    struct reader r = reader_of(discarded);
     for (uint32_t left = read_array(&r); left > 0; left--) {
         read_array_of(&r, 2);
         struct bytes name = read_str_or_bin(&r, TEXT_BYTES_MAX);
@@ -397,6 +410,12 @@ bool trace_restore(struct trace *t, struct bytes page)
         app->discarded_seq = max_u64(app->discarded_seq, 1);
     }
     return r.err == ERR_OK;
+}
+
+bool trace_restore(struct trace *t, struct bytes page)
+{
+    return restore_records(t, view_get(page, "records")) &&
+           restore_discarded(t, view_get(page, "discarded"));
 }
 
 /* ---- reading --------------------------------------------------------------------------------- */
@@ -432,6 +451,18 @@ static const struct trace_record *find_first_after(const struct trace *t, uint64
     return first;
 }
 
+static void write_record(const struct trace_record *r, struct buffer *out)
+{
+    const struct trace_entry tail = {.subject = bytes_of_string(r->subject),
+                                     .time_us = r->time_us,
+                                     .duration_us = r->duration_us,
+                                     .count = r->count,
+                                     .index = r->index};
+    /* Without its last byte, which is the class, the group's key is the head of the entry. */
+    buffer_add(out, r->group->key, r->group->hh.keylen - 1);
+    write_tail(&tail, out);
+}
+
 bool trace_read(struct trace *t, const char *app, uint64_t after, struct buffer *out)
 {
     const struct trace_record *r = find_first_after(t, after);
@@ -439,15 +470,7 @@ bool trace_read(struct trace *t, const char *app, uint64_t after, struct buffer 
     uint32_t count = 0;
     for (; r != NULL && items.size < TRACE_PAGE_BYTES; r = TAILQ_NEXT(r, link)) {
         if (is_selected(r->group->app, app)) {
-            const struct trace_entry tail = {.subject = bytes_of_string(r->subject),
-                                             .time_us = r->time_us,
-                                             .duration_us = r->duration_us,
-                                             .count = r->count,
-                                             .index = r->index};
-            /* Without its last byte, which is the class, the group's key is the head of the
-             * entry. */
-            buffer_add(&items, r->group->key, r->group->hh.keylen - 1);
-            write_tail(&tail, &items);
+            write_record(r, &items);
             count++;
         }
     }
