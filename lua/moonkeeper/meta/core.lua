@@ -22,7 +22,7 @@ core.url = {}
 function core.abandon_cleaner(...) end
 
 -- add_lint_warning(text): records a warning for `lint` and `apps deploy`; no effect on a node
--- (src/script/api/node.c)
+-- (src/script/api/app.c)
 ---@return any ...
 function core.add_lint_warning(...) end
 
@@ -57,7 +57,7 @@ function core.base64.encode(...) end
 function core.base64.encode_url(...) end
 
 -- begin_call(key?): starts the call of a callback in the current task (tasks/failure.h)
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.begin_call(...) end
 
@@ -73,28 +73,29 @@ function core.begin_run(...) end
 function core.begin_span(...) end
 
 -- blocked_ms() -> total time for which urgent tasks could not run because of other tasks
--- (src/script/api/task.c)
+-- (src/script/api/task_limits.c)
 ---@return any ...
 function core.blocked_ms(...) end
 
 -- call_atomic(fn, ...) -> results of fn. Postpones a kill of the task until fn has returned, so that
 -- state shared with other tasks is never left half updated. fn must be short and must not block.
--- (src/script/api/task.c)
+-- (src/script/api/task_limits.c)
 ---@return any ...
 function core.call_atomic(...) end
 
 -- call_failed() -> true if a task that was started since begin_call() has had an uncaught error
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.call_failed(...) end
 
--- cancel_children(reason) (src/script/api/task.c)
+-- cancel_children(reason) (src/script/api/task_scope.c)
 ---@return any ...
 function core.cancel_children(...) end
 
 -- changes(prefix, from, wait_ms, [first_key], [end_key], [last], [batch_bytes]) -> Batch, next index,
 -- compacted | nil, err. The caller closes the batch. If compacted is true, the changes before the next
--- index are lost. A nil prefix selects the prefixes that were passed to watch_prefix().
+-- index are lost. A nil prefix selects the prefixes that were passed to watch_prefix(). first_key and
+-- end_key narrow the prefix; for last and batch_bytes, see struct kv_history_query.
 -- (src/script/api/changes.c)
 ---@return any ...
 function core.changes(...) end
@@ -109,7 +110,7 @@ function core.check(...) end
 function core.check_permission(...) end
 
 -- check_results(...) -> the given results of a callback. Raises the error if they report a failure.
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.check_results(...) end
 
@@ -119,17 +120,17 @@ function core.check_results(...) end
 function core.checkpoint(...) end
 
 -- claim_heap(): charges the task's allocations to its user until release_heap(), and waits if that
--- user is at its limit. See tasks/heap_claims.h. (src/script/api/task.c)
+-- user is at its limit. See tasks/heap_claims.h. (src/script/api/task_limits.c)
 ---@return any ...
 function core.claim_heap(...) end
 
 -- clock_dispute() -> the monotonic times in ms from and until which this leader delays scheduled work
--- (src/script/api/node.c)
+-- (src/script/api/clock.c)
 ---@return any ...
 function core.clock_dispute(...) end
 
 -- clock_error_ms(wall_ms) -> its lead over the majority's time, or 0 if within a minute
--- (src/script/api/node.c)
+-- (src/script/api/clock.c)
 ---@return any ...
 function core.clock_error_ms(...) end
 
@@ -138,16 +139,16 @@ function core.clock_error_ms(...) end
 ---@return any ...
 function core.cluster_call(...) end
 
--- cluster_time_ms() -> this node's estimate of cluster time (src/script/api/node.c)
+-- cluster_time_ms() -> this node's estimate of cluster time (src/script/api/clock.c)
 ---@return any ...
 function core.cluster_time_ms(...) end
 
--- config() -> the app's initial configuration; the same table every time (src/script/api/node.c)
+-- config() -> the app's initial configuration; the same table every time (src/script/api/app.c)
 ---@return any ...
 function core.config(...) end
 
 -- count_defers() -> the number of the script's functions that the current task has deferred
--- (src/script/api/task.c)
+-- (src/script/api/task_scope.c)
 ---@return any ...
 function core.count_defers(...) end
 
@@ -174,7 +175,7 @@ function core.current(...) end
 function core.current_lead(...) end
 
 -- declare_work(table): describes work of the app to a check of its main chunk. Does nothing in a
--- running node. (src/script/api/node.c)
+-- running node. (src/script/api/app.c)
 ---@return any ...
 function core.declare_work(...) end
 
@@ -194,7 +195,7 @@ function core.decode_records(...) end
 function core.decode_stored(...) end
 
 -- defer(fn): runs fn when the current task exits, unless the task is killed. Deferred functions run in
--- LIFO order. (src/script/api/task.c)
+-- LIFO order. (src/script/api/task_scope.c)
 ---@return any ...
 function core.defer(...) end
 
@@ -209,7 +210,7 @@ function core.discard_file(...) end
 function core.disown_hooks(...) end
 
 -- double_heap_limit(): lets the app use twice the configured memory, and as many tasks as fit in it.
--- (src/script/api/task.c)
+-- (src/script/api/task_limits.c)
 ---@return any ...
 function core.double_heap_limit(...) end
 
@@ -231,7 +232,7 @@ function core.emit_on_failure(...) end
 function core.end_span(...) end
 
 -- error(code, message, reason?) -> an error object; see wire/reason.h for the reasons
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.error(...) end
 
@@ -240,17 +241,17 @@ function core.error(...) end
 function core.event_name_error(...) end
 
 -- explain_timeout(task, text) -> the text, followed by the task or timer that keeps a call within the
--- task open, if there is one (src/script/api/task.c)
+-- task open, if there is one (src/script/api/task_outcome.c)
 ---@return any ...
 function core.explain_timeout(...) end
 
 -- extend_for_deferred(task) -> the ms that the task needs because its children have used up its grace
--- period. Kills the children that it is waiting for. (src/script/api/task.c)
+-- period. Kills the children that it is waiting for. (src/script/api/task_limits.c)
 ---@return any ...
 function core.extend_for_deferred(...) end
 
 -- extend_grace(grace_ms): lets the current task unwind for at least grace_ms after a cancellation. The
--- deadline of its lease or leadership still applies. (src/script/api/task.c)
+-- deadline of its lease or leadership still applies. (src/script/api/task_limits.c)
 ---@return any ...
 function core.extend_grace(...) end
 
@@ -258,7 +259,8 @@ function core.extend_grace(...) end
 ---@return any ...
 function core.fail_run(...) end
 
--- failed(task) -> true if the task raised an error, was canceled or was killed (src/script/api/task.c)
+-- failed(task) -> true if the task raised an error, was canceled or was killed
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.failed(...) end
 
@@ -335,9 +337,9 @@ function core.health.report_loop(...) end
 ---@return any ...
 function core.health.retry_times(...) end
 
--- health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports a callback from after_ms until
--- for_ms from now, unless the current task ends or calls this again. Without fn, reports nothing.
--- (src/script/api/health.c)
+-- health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports that the callback fn is failing.
+-- The report begins after_ms from now and ends for_ms from now, or when the current task ends or calls
+-- this function again. A call without fn only ends the previous report. (src/script/api/health.c)
 ---@return any ...
 function core.health.set_failing(...) end
 
@@ -346,7 +348,7 @@ function core.health.set_failing(...) end
 ---@return any ...
 function core.health.successors(...) end
 
--- heap_limit() -> the app's memory limit in bytes (src/script/api/task.c)
+-- heap_limit() -> the app's memory limit in bytes (src/script/api/task_limits.c)
 ---@return any ...
 function core.heap_limit(...) end
 
@@ -385,7 +387,7 @@ function core.http_receive(...) end
 ---@return any ...
 function core.http_request(...) end
 
--- http_route(method, pattern, fn, timeout_ms, cross_origin, right, as_user) -> id | nil, message
+-- http_route(method, pattern, fn, timeout_ms, cross_origin, permission, as_user) -> id | nil, message
 -- fn(request) returns status, {name, value, ...}, body. (src/script/api/http.c)
 ---@return any ...
 function core.http_route(...) end
@@ -414,7 +416,7 @@ function core.info(...) end
 
 -- is_awaited_by(task, joins_only?) -> true if the task is the current one, or waits for it without a
 -- time limit. With joins_only, it does not count if the task is waiting for its children.
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.is_awaited_by(...) end
 
@@ -428,16 +430,18 @@ function core.is_declaring(...) end
 function core.is_deploying_settings(...) end
 
 -- is_in_deferred() -> true if the current task is running its deferred functions
--- (src/script/api/task.c)
+-- (src/script/api/task_scope.c)
 ---@return any ...
 function core.is_in_deferred(...) end
 
--- is_in_promotion() -> true in a hook whose event says that this node has become the leader, and then
--- also whether that leadership has ended (src/script/api/lead.c)
+-- is_in_promotion() -> is_promotion, has_ended. The first is true in a hook whose event says that this
+-- node has become the leader, and the second if that leadership has ended since.
+-- (src/script/api/lead.c)
 ---@return any ...
 function core.is_in_promotion(...) end
 
--- is_lead_lost(lead) -> the result of lead_is_lost() (src/script/api/lead.c)
+-- is_lead_lost(lead) -> true if the leadership has ended or its lease is about to expire
+-- (src/script/api/lead.c)
 ---@return any ...
 function core.is_lead_lost(...) end
 
@@ -454,12 +458,12 @@ function core.is_node_stopping(...) end
 function core.is_root(...) end
 
 -- join_children(): waits for all children. A cancellation reaches them, but does not end the wait.
--- (src/script/api/task.c)
+-- (src/script/api/task_scope.c)
 ---@return any ...
 function core.join_children(...) end
 
 -- join_work(): like join_children, but waits only as the task would if its function had returned
--- (src/script/api/task.c)
+-- (src/script/api/task_scope.c)
 ---@return any ...
 function core.join_work(...) end
 
@@ -488,12 +492,12 @@ function core.json.decode_request(...) end
 function core.json.encode(...) end
 
 -- locate(fn?) -> "FILE:LINE" of a function of the script, or else of the line that is running
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.locate(...) end
 
 -- locate_running_work() -> "FILE:LINE" of the mk.task.spawn whose task the current one would have to
--- wait for, or nil. Ignores canceled tasks. (src/script/api/task.c)
+-- wait for, or nil. Ignores canceled tasks. (src/script/api/task_scope.c)
 ---@return any ...
 function core.locate_running_work(...) end
 
@@ -512,7 +516,7 @@ function core.lookup_inherited(...) end
 function core.map_errors(...) end
 
 -- mark_config_validated(valid): records the result of validating the configuration against a schema
--- (src/script/api/node.c)
+-- (src/script/api/app.c)
 ---@return any ...
 function core.mark_config_validated(...) end
 
@@ -521,7 +525,7 @@ function core.mark_config_validated(...) end
 ---@return any ...
 function core.mark_error_harmless(...) end
 
--- mark_setting_missing(): records that the script accessed a missing setting (src/script/api/node.c)
+-- mark_setting_missing(): records that the script accessed a missing setting (src/script/api/app.c)
 ---@return any ...
 function core.mark_setting_missing(...) end
 
@@ -530,7 +534,7 @@ function core.mark_setting_missing(...) end
 ---@return any ...
 function core.mask_secrets(...) end
 
--- median_wall_ms() -> Unix time according to the median of the voters' clocks (src/script/api/node.c)
+-- median_wall_ms() -> Unix time according to the median of the voters' clocks (src/script/api/clock.c)
 ---@return any ...
 function core.median_wall_ms(...) end
 
@@ -579,13 +583,13 @@ function core.next_index(...) end
 function core.next_map_call(...) end
 
 -- note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
--- after this time; see tasks/stalls.h (src/script/api/task.c)
+-- after this time; see tasks/stalls.h (src/script/api/task_limits.c)
 ---@return any ...
 function core.note_timeout(...) end
 
 -- note_unfinished(): reports that some work of the current task has not finished. During a shutdown or
 -- a restart of the app, the enclosing run of a queue or call of a commit hook then counts as
--- interrupted. (src/script/api/task.c)
+-- interrupted. (src/script/api/task_outcome.c)
 ---@return any ...
 function core.note_unfinished(...) end
 
@@ -594,7 +598,7 @@ function core.note_unfinished(...) end
 ---@return any ...
 function core.notify(...) end
 
--- now_ms() -> monotonic time (src/script/api/node.c)
+-- now_ms() -> monotonic time (src/script/api/clock.c)
 ---@return any ...
 function core.now_ms(...) end
 
@@ -624,17 +628,16 @@ function core.observe_task(...) end
 function core.on(...) end
 
 -- on_end(fn): registers fn(cause) to run as a task when this generation ends; see api/lifecycle.lua
--- (src/script/api/node.c)
+-- (src/script/api/app.c)
 ---@return any ...
 function core.on_end(...) end
 
 -- on_reconfigure(fn, policy): fn(config) returns whether it applied the configuration, or raises an
--- error. policy is a string that describes fn to the app manager. (src/script/api/node.c)
+-- error. policy is a string that describes fn to the app manager. (src/script/api/app.c)
 ---@return any ...
 function core.on_reconfigure(...) end
 
--- on_reload(fn | nil): the result of fn becomes mk.saved in the next generation
--- (src/script/api/node.c)
+-- on_reload(fn | nil): the result of fn becomes mk.saved in the next generation (src/script/api/app.c)
 ---@return any ...
 function core.on_reload(...) end
 
@@ -645,7 +648,7 @@ function core.outage_ms(...) end
 -- outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed" |
 -- "interrupted". A task has lingered if it was killed only because its leftover programs or helpers
 -- did not stop in time. The last two outcomes are known before the task has ended; see
--- note_unfinished(). (src/script/api/task.c)
+-- note_unfinished(). (src/script/api/task_outcome.c)
 ---@return any ...
 function core.outcome(...) end
 
@@ -738,7 +741,7 @@ function core.process_write(...) end
 ---@return any ...
 function core.public_error(...) end
 
--- publish_status(name, table): sets that field of the app in the node status (src/script/api/node.c)
+-- publish_status(name, table): sets that field of the app in the node status (src/script/api/app.c)
 ---@return any ...
 function core.publish_status(...) end
 
@@ -768,7 +771,7 @@ function core.read_setting(...) end
 ---@return any ...
 function core.record_cleanup_failure(...) end
 
--- release_heap() (src/script/api/task.c)
+-- release_heap() (src/script/api/task_limits.c)
 ---@return any ...
 function core.release_heap(...) end
 
@@ -794,7 +797,7 @@ function core.request_records(...) end
 
 -- reset_budget(): like check(), but yields if the task has run for a whole time slice. Queue consumers
 -- call this so that draining a backlog neither blocks the app nor exceeds the budget.
--- (src/script/api/task.c)
+-- (src/script/api/task_limits.c)
 ---@return any ...
 function core.reset_budget(...) end
 
@@ -818,7 +821,7 @@ function core.runs_as_user(...) end
 ---@return any ...
 function core.runs_for_operator(...) end
 
--- saved() -> value saved by the previous generation, or nil (src/script/api/node.c)
+-- saved() -> value saved by the previous generation, or nil (src/script/api/app.c)
 ---@return any ...
 function core.saved(...) end
 
@@ -833,11 +836,11 @@ function core.set_cleaner(...) end
 -- set_expiry(task, at_ms, grace_ms?, cancels?): prevents the task and its descendants from running
 -- after at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the
 -- time allowed for unwinding after a cancellation. For `cancels`, see task_enforce_expiry().
--- (src/script/api/task.c)
+-- (src/script/api/task_limits.c)
 ---@return any ...
 function core.set_expiry(...) end
 
--- set_urgent(task, is_urgent): see tasks/run_queue.h (src/script/api/task.c)
+-- set_urgent(task, is_urgent): see tasks/run_queue.h (src/script/api/task_limits.c)
 ---@return any ...
 function core.set_urgent(...) end
 
@@ -971,13 +974,13 @@ function core.spawn_timer(...) end
 function core.spawn_work(...) end
 
 -- stall_ms(owner) -> the time for which it has been stalled, and the part of that in timeouts; see
--- tasks/stalls.h (src/script/api/task.c)
+-- tasks/stalls.h (src/script/api/task_limits.c)
 ---@return any ...
 function core.stall_ms(...) end
 
 -- standing(task) -> "succeeding" | "canceled" | "failed", for a task that may still be running.
 -- "failed" means that its own code has ended with an error, which can be a cancellation.
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.standing(...) end
 
@@ -992,8 +995,8 @@ function core.start_daemon(...) end
 ---@return any ...
 function core.start_shared(...) end
 
--- starts_with_node() -> true if a local app started the task with its node and it has not waited
--- (src/script/api/hook.c)
+-- starts_with_node() -> true if a local app has started the current task while the node was starting,
+-- and the task has not waited since (src/script/api/hook.c)
 ---@return any ...
 function core.starts_with_node(...) end
 
@@ -1033,7 +1036,7 @@ function core.url.decode(...) end
 function core.url.encode(...) end
 
 -- usage_error(message): raises an error that is attributed to the calling line of the script
--- (src/script/api/task.c)
+-- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.usage_error(...) end
 
@@ -1054,7 +1057,7 @@ function core.wait_task(...) end
 ---@return any ...
 function core.wake(...) end
 
--- wall_ms() -> Unix time (src/script/api/node.c)
+-- wall_ms() -> Unix time (src/script/api/clock.c)
 ---@return any ...
 function core.wall_ms(...) end
 

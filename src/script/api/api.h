@@ -33,7 +33,9 @@ void api_push_config(lua_State *L, struct bytes config);
 bool api_push_on_end(lua_State *L);
 
 /* Register functions in the table on top of the stack. Stack: [-0, +0]. Raises: out of memory. */
+void api_app_add(lua_State *L);
 void api_changes_add(lua_State *L);
+void api_clock_add(lua_State *L);
 void api_cluster_add(lua_State *L);
 void api_cron_add(lua_State *L);
 void api_crypto_add(lua_State *L);
@@ -42,7 +44,10 @@ void api_exec_add(lua_State *L);
 void api_fs_add(lua_State *L);
 void api_http_add(lua_State *L);
 void api_task_add(lua_State *L);
+void api_task_limits_add(lua_State *L);
 void api_task_observer_add(lua_State *L);
+void api_task_outcome_add(lua_State *L);
+void api_task_scope_add(lua_State *L);
 void api_hook_add(lua_State *L);
 void api_lead_add(lua_State *L);
 void api_log_add(lua_State *L);
@@ -61,6 +66,8 @@ void api_hook_prepare(lua_State *L);
 void api_http_prepare(lua_State *L);
 void api_lead_prepare(lua_State *L);
 void api_metrics_prepare(lua_State *L);
+/* Stores the configuration that config() returns. Stack: [-0, +0]. */
+void api_app_prepare(lua_State *L, struct bytes config);
 
 /* Open mk.health, mk.json and mk.msgpack. Stack: [-0, +1]. */
 int api_health_open(lua_State *L);
@@ -87,6 +94,10 @@ void api_task_observer_on_spawn(lua_State *L);
 int api_task_observer_on_join(lua_State *L, int count);
 
 struct task;
+/* Returns the task at index. Raises: the value is not a task. */
+struct task *api_check_task(lua_State *L, int index);
+/* Continues after a wait that has no results. Raises an error if the task was canceled. */
+int api_on_woken(lua_State *L, int status, lua_KContext ctx);
 /* Returns the parent for a new task. Tasks spawned by a main chunk or eval have no parent, so they
  * outlive the chunk. */
 struct task *api_spawn_parent(lua_State *L);

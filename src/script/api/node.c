@@ -1,33 +1,16 @@
-/* moonkeeper.core: node requests, status, clocks, configuration and the callbacks of a generation.
- * This file also assembles the module from the bindings of the other files. */
+/* moonkeeper.core: requests to the local node, and its status. */
 #include <lauxlib.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 
-#include "base/alloc.h"
-#include "base/min.h"
-#include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
-#include "script/debug/task_info.h"
 #include "script/outage.h"
-#include "script/sandbox/sandbox.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
-
-/* Registry key: the app's configuration. */
-static const char config_key;
-/* Registry keys: the previous generation's saved value and the lifecycle callbacks. */
-static const char saved_key;
-static const char on_reload_key;
-static const char on_reconfigure_key;
-static const char on_end_key;
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
@@ -291,254 +274,7 @@ static int core_running_binary(lua_State *L)
     return 1;
 }
 
-/* ---- clocks ---------------------------------------------------------------------------------- */
-
-/* now_ms() -> monotonic time */
-static int core_now_ms(lua_State *L)
-{
-    lua_pushinteger(L, (lua_Integer)(host_now_us(thread_app(L)->host) / 1000));
-    return 1;
-}
-
-/* clock_error_ms(wall_ms) -> its lead over the majority's time, or 0 if within a minute */
-static int core_clock_error_ms(lua_State *L)
-{
-    struct script_host *host = thread_app(L)->host;
-    lua_Integer wall_ms = luaL_checkinteger(L, 1);
-    /* The range leaves room for the subtractions that follow. */
-    luaL_argcheck(L, wall_ms > INT64_MIN / 2 && wall_ms < INT64_MAX / 2, 1, "time is out of range");
-    /* Clocks are compared by their origin, which is their reading at monotonic time 0. */
-    int64_t origin_ms = wall_ms - (int64_t)(host_now_us(host) / 1000);
-    lua_pushinteger(L, majority_clock_error_ms(&host->view.majority_clock, origin_ms));
-    return 1;
-}
-
-/* clock_dispute() -> the monotonic times in ms from and until which this leader delays scheduled work */
-static int core_clock_dispute(lua_State *L)
-{
-    const struct clock_dispute *dispute = &thread_app(L)->host->view.clock_dispute;
-    lua_pushinteger(L, (lua_Integer)(dispute->from_us / 1000));
-    lua_pushinteger(L, (lua_Integer)(dispute->until_us / 1000));
-    return 2;
-}
-
-/* wall_ms() -> Unix time */
-static int core_wall_ms(lua_State *L)
-{
-    lua_pushinteger(L, task_info_read_wall_ms(L));
-    return 1;
-}
-
-/* median_wall_ms() -> Unix time according to the median of the voters' clocks */
-static int core_median_wall_ms(lua_State *L)
-{
-    struct script_host *host = thread_app(L)->host;
-    if (!host->view.majority_clock.has_median) {
-        return core_wall_ms(L);
-    }
-    /* median_ms is the reading of the median clock at monotonic time 0. */
-    lua_pushinteger(L, host->view.majority_clock.median_ms + (int64_t)(host_now_us(host) / 1000));
-    return 1;
-}
-
-/* cluster_time_ms() -> this node's estimate of cluster time */
-static int core_cluster_time_ms(lua_State *L)
-{
-    struct script_host *host = thread_app(L)->host;
-    struct script_view view;
-    inbox_view(&host->inbox, &view);
-    /* The last sample is extrapolated only while the lease lasts. */
-    uint64_t to_us = min_u64(host_now_us(host), view.lease_until_us);
-    uint64_t since_us = to_us > view.cluster_time_at_us ? to_us - view.cluster_time_at_us : 0;
-    lua_pushinteger(L, (lua_Integer)((view.cluster_time_us + since_us) / 1000));
-    return 1;
-}
-
-/* ---- configuration and declarations ---------------------------------------------------------- */
-
-void api_push_config(lua_State *L, struct bytes config)
-{
-    struct errmsg errmsg = {0};
-    if (config.size == 0) {
-        lua_newtable(L);
-    } else if (value_decode(L, config, NULL, &errmsg) != ERR_OK) {
-        luaL_error(L, "configuration: %s", errmsg.text);
-    }
-}
-
-/* config() -> the app's initial configuration; the same table every time */
-static int core_config(lua_State *L)
-{
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &config_key);
-    return 1;
-}
-
-/* mark_config_validated(valid): records the result of validating the configuration against a
- * schema */
-static int core_mark_config_validated(lua_State *L)
-{
-    struct app *app = thread_app(L);
-    /* The configuration is valid only if it matches every schema that the app has declared. */
-    app->config_valid = (!app->declared || app->config_valid) && lua_toboolean(L, 1);
-    app->declared = true;
-    return 0;
-}
-
-/* mark_setting_missing(): records that the script accessed a missing setting */
-static int core_mark_setting_missing(lua_State *L)
-{
-    thread_app(L)->missing_settings = true;
-    return 0;
-}
-
-/* add_lint_warning(text): records a warning for `lint` and `apps deploy`; no effect on a node */
-static int core_add_lint_warning(lua_State *L)
-{
-    struct app *app = thread_app(L);
-    const char *text = luaL_checkstring(L, 1);
-    if (app->lints_strictly) {
-        buffer_add_format(&app->lint_warnings, "warning: %s\n", text);
-    }
-    return 0;
-}
-
-/* Returns the app's status field with this name, or else the first unused one, or NULL. */
-static struct app_status_field *find_status_field(struct app *app, const char *name)
-{
-    for (size_t i = 0; i < APP_STATUS_FIELDS_MAX; i++) {
-        struct app_status_field *field = &app->status_fields[i];
-        if (field->name[0] == 0 || strcmp(field->name, name) == 0) {
-            return field;
-        }
-    }
-    return NULL;
-}
-
-/* publish_status(name, table): sets that field of the app in the node status */
-static int core_publish_status(lua_State *L)
-{
-    const char *name = luaL_checkstring(L, 1);
-    struct app_status_field *field = find_status_field(thread_app(L), name);
-    luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof field->name, 1, "invalid name");
-    if (field == NULL) {
-        return luaL_argerror(L, 1, "too many fields");
-    }
-    struct buffer encoded = {0};
-    struct errmsg errmsg = {0};
-    luaL_checktype(L, 2, LUA_TTABLE);
-    enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &encoded, &errmsg);
-    if (err == ERR_OK) {
-        text_copy(field->name, sizeof field->name, name);
-        slice_close(&field->value);
-        field->value = slice_copy(buffer_bytes(&encoded));
-    }
-    buffer_close(&encoded);
-    return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
-}
-
-/* declare_work(table): describes work of the app to a check of its main chunk. Does nothing in a
- * running node. */
-static int core_declare_work(lua_State *L)
-{
-    struct script_declarations *work = thread_app(L)->host->options.work;
-    luaL_checktype(L, 1, LUA_TTABLE);
-    if (work == NULL || work->values.size > VALUE_BYTES_MAX) {
-        return 0;
-    }
-    struct buffer encoded = {0};
-    struct errmsg errmsg = {0};
-    enum err err = value_encode(L, 1, VALUE_BYTES_MAX, &encoded, &errmsg);
-    if (err == ERR_OK) {
-        buffer_add_bytes(&work->values, buffer_bytes(&encoded));
-        work->count++;
-    }
-    buffer_close(&encoded);
-    return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
-}
-
-/* ---- generations ----------------------------------------------------------------------------- */
-
-/* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
-static int core_on_reload(lua_State *L)
-{
-    if (!lua_isnil(L, 1)) {
-        luaL_checktype(L, 1, LUA_TFUNCTION);
-    }
-    lua_settop(L, 1);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_reload_key);
-    return 0;
-}
-
-bool api_push_on_reload(lua_State *L)
-{
-    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reload_key) == LUA_TFUNCTION;
-}
-
-/* on_reconfigure(fn, policy): fn(config) returns whether it applied the configuration, or raises
- * an error. policy is a string that describes fn to the app manager. */
-static int core_on_reconfigure(lua_State *L)
-{
-    luaL_checktype(L, 1, LUA_TFUNCTION);
-    size_t size;
-    const char *policy = luaL_checklstring(L, 2, &size);
-    struct app *app = thread_app(L);
-    slice_close(&app->reconfigure_policy);
-    app->reconfigure_policy = slice_copy(bytes_of(policy, size));
-    lua_settop(L, 1);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key);
-    return 0;
-}
-
-bool api_push_on_reconfigure(lua_State *L)
-{
-    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key) == LUA_TFUNCTION;
-}
-
-/* on_end(fn): registers fn(cause) to run as a task when this generation ends; see api/lifecycle.lua */
-static int core_on_end(lua_State *L)
-{
-    luaL_checktype(L, 1, LUA_TFUNCTION);
-    lua_settop(L, 1);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_end_key);
-    return 0;
-}
-
-bool api_push_on_end(lua_State *L)
-{
-    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_end_key) == LUA_TFUNCTION;
-}
-
-/* saved() -> value saved by the previous generation, or nil */
-static int core_saved(lua_State *L)
-{
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &saved_key);
-    return 1;
-}
-
-void api_set_saved(lua_State *L, struct bytes saved)
-{
-    struct errmsg errmsg = {0};
-    if (value_decode(L, saved, NULL, &errmsg) != ERR_OK) {
-        luaL_error(L, "%s", errmsg.text);
-    }
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &saved_key);
-}
-
 /* ---- registration ---------------------------------------------------------------------------- */
-
-void api_prepare(lua_State *L, struct bytes config)
-{
-    api_task_prepare(L);
-    api_hook_prepare(L);
-    api_lead_prepare(L);
-    api_metrics_prepare(L);
-    api_cluster_prepare(L);
-    api_cron_prepare(L);
-    api_exec_prepare(L);
-    api_http_prepare(L);
-    api_push_config(L, config);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &config_key);
-}
 
 /* array(table?) -> table: see value_array() */
 static int core_array(lua_State *L)
@@ -567,57 +303,10 @@ void api_node_add(lua_State *L)
         {"is_root", core_is_root},
         {"running_binary", core_running_binary},
         {"outage_ms", core_outage_ms},
-        {"now_ms", core_now_ms},
-        {"wall_ms", core_wall_ms},
-        {"clock_error_ms", core_clock_error_ms},
-        {"clock_dispute", core_clock_dispute},
-        {"median_wall_ms", core_median_wall_ms},
-        {"cluster_time_ms", core_cluster_time_ms},
-        {"config", core_config},
-        {"mark_config_validated", core_mark_config_validated},
-        {"mark_setting_missing", core_mark_setting_missing},
-        {"add_lint_warning", core_add_lint_warning},
-        {"on_reload", core_on_reload},
-        {"declare_work", core_declare_work},
-        {"on_reconfigure", core_on_reconfigure},
-        {"publish_status", core_publish_status},
-        {"on_end", core_on_end},
-        {"saved", core_saved},
         {"array", core_array},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
     value_push_null(L);
     lua_setfield(L, -2, "null");
-}
-
-int api_core_open(lua_State *L)
-{
-    lua_newtable(L);
-    api_spawn_add(L);
-    api_task_add(L);
-    api_task_observer_add(L);
-    api_changes_add(L);
-    api_hook_add(L);
-    api_lead_add(L);
-    api_metrics_add(L);
-    modules_add_bindings(L);
-    api_node_add(L);
-    api_log_add(L);
-    api_cluster_add(L);
-    api_cron_add(L);
-    api_crypto_add(L);
-    api_encoding_add(L);
-    api_exec_add(L);
-    api_fs_add(L);
-    api_http_add(L);
-    api_net_add(L);
-    api_span_add(L);
-    api_health_open(L);
-    lua_setfield(L, -2, "health");
-    api_json_open(L);
-    lua_setfield(L, -2, "json");
-    api_msgpack_open(L);
-    lua_setfield(L, -2, "msgpack");
-    return 1;
 }

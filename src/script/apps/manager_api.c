@@ -65,6 +65,13 @@ static bool is_busy(const struct script_host *host, const char *name)
     return reload_is_pending(host, name) || host->shutting_down || host->manager->suspended;
 }
 
+/* Returns true if the work of a leadership has been ended although this node still holds it. */
+static bool is_transferring(const struct script_host *host)
+{
+    const uint64_t ended_token = host->leadership.ended_token;
+    return ended_token != 0 && ended_token == host->view.token;
+}
+
 /* state(name?) -> the counters and settings of struct manager, failed_apps, memory_bytes,
  * is_catching_up; is_busy, which is true while load() cannot be used for the named app or, without
  * a name, for some app; and is_transferring, which is true while a transfer of this node's
@@ -93,8 +100,7 @@ static int host_state(lua_State *L)
     set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_catching_up", manager_is_catching_up(host));
     set_bool(L, "is_busy", is_busy(host, name));
-    uint64_t ended_token = host->leadership.ended_token;
-    set_bool(L, "is_transferring", ended_token != 0 && ended_token == host->view.token);
+    set_bool(L, "is_transferring", is_transferring(host));
     return 1;
 }
 
@@ -144,6 +150,33 @@ static bool is_listed_leader_work(const struct hook *hook)
            hook->app->kind != SCRIPT_APP_EVAL;
 }
 
+/* Pushes one element of the result of leader_work(). Stack: [-0, +1]. */
+static void push_leader_work(lua_State *L, const struct script_host *host, const struct hook *hook)
+{
+    lua_createtable(L, 0, 10);
+    set_text(L, "app", hook->app->name);
+    set_text(L, "name", hook->name);
+    set_bool(L, "is_declared", hook->lead.is_declared);
+    set_bool(L, "is_interruptible", hook->lead.is_interruptible);
+    set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
+    set_bool(L, "has_released", hook->lead.has_released);
+    set_bool(L, "has_stopped", hook->lead.has_stopped);
+    set_bool(L, "awaits_predecessor", hook->calls == 0 && lead_has_tenure(hook->app, hook->name));
+    const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
+    if (hook->call != NULL) {
+        set_u64(L, "running_ms", age_ms);
+    } else if (lead_state(hook) == LEAD_RETURNED) {
+        set_u64(L, "done_ms", age_ms);
+    }
+    const bool is_of_this_leadership = hook->lead.token == host->view.token;
+    if (hook->lead.failed_us != 0 && (is_of_this_leadership || hook->lead.has_stopped)) {
+        set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
+        set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
+        set_u64(L, "stall_ms", stalls_total_us(&hook->lead.failed_stalls) / 1000);
+        set_u64(L, "timeouts_ms", hook->lead.failed_stalls.timeouts_us / 1000);
+    }
+}
+
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
  * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?,
  * timeouts_ms?} for each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
@@ -155,33 +188,10 @@ static int host_leader_work(lua_State *L)
     const struct hook *hook;
     lua_newtable(L);
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (!is_listed_leader_work(hook)) {
-            continue;
+        if (is_listed_leader_work(hook)) {
+            push_leader_work(L, host, hook);
+            lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
         }
-        lua_createtable(L, 0, 10);
-        set_text(L, "app", hook->app->name);
-        set_text(L, "name", hook->name);
-        set_bool(L, "is_declared", hook->lead.is_declared);
-        set_bool(L, "is_interruptible", hook->lead.is_interruptible);
-        set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
-        set_bool(L, "has_released", hook->lead.has_released);
-        set_bool(L, "has_stopped", hook->lead.has_stopped);
-        set_bool(L, "awaits_predecessor",
-                 hook->calls == 0 && lead_has_tenure(hook->app, hook->name));
-        const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
-        if (hook->call != NULL) {
-            set_u64(L, "running_ms", age_ms);
-        } else if (lead_state(hook) == LEAD_RETURNED) {
-            set_u64(L, "done_ms", age_ms);
-        }
-        const bool is_of_this_leadership = hook->lead.token == host->view.token;
-        if (hook->lead.failed_us != 0 && (is_of_this_leadership || hook->lead.has_stopped)) {
-            set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
-            set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
-            set_u64(L, "stall_ms", stalls_total_us(&hook->lead.failed_stalls) / 1000);
-            set_u64(L, "timeouts_ms", hook->lead.failed_stalls.timeouts_us / 1000);
-        }
-        lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
     }
     return 1;
 }
@@ -368,15 +378,6 @@ static int host_load(lua_State *L)
 
 /* ---- notifications --------------------------------------------------------------------------- */
 
-/* Continues after a wait that has no results. Raises an error if the task was canceled. */
-static int on_woken(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    task_check_canceled(L);
-    return 0;
-}
-
 /* wait(revision, ms?): waits until state().revision differs from the argument */
 static int host_wait(lua_State *L)
 {
@@ -386,7 +387,7 @@ static int host_wait(lua_State *L)
         return 0;
     }
     task_enqueue_waiter(task_require_waitable(L), &m->waiters);
-    return task_wait(L, until_us, on_woken, 0);
+    return task_wait(L, until_us, api_on_woken, 0);
 }
 
 /* notify(): wakes all tasks that are blocked in wait() */
@@ -448,7 +449,7 @@ static int host_wait_trace(lua_State *L)
         return 0;
     }
     task_enqueue_waiter(task_require_waitable(L), &t->waiters);
-    return task_wait(L, UINT64_MAX, on_woken, 0);
+    return task_wait(L, UINT64_MAX, api_on_woken, 0);
 }
 
 /* read_trace(after) -> the encoded page of span_write_page() for all apps, next, more */
@@ -563,8 +564,11 @@ static int host_retire_positions(lua_State *L)
 static int host_start_index(lua_State *L)
 {
     const struct script_view *view = &get_host(L)->view;
+    if (view->is_catching_up) {
+        return 0;
+    }
     lua_pushinteger(L, (lua_Integer)view->start_index);
-    return view->is_catching_up ? 0 : 1;
+    return 1;
 }
 
 /* is_calling_commit_hooks() -> true if a running call may yet move a position */
