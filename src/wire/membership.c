@@ -21,13 +21,16 @@ enum {
 };
 enum vote { VOTE_NONE, VOTE_LATER, VOTE_NOW };
 
+/* Stands for an absent key or token. */
+static const uint8_t no_hash[MEMBER_KEY_BYTES];
+
 /* ---- encoding ------------------------------------------------------------------------------- */
 
-/* An all-zero hash is encoded as empty. */
+/* An absent hash is encoded as empty. */
 static void write_hash(struct buffer *out, const uint8_t hash[MEMBER_KEY_BYTES])
 {
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    write_bin(out, bytes_of(hash, memcmp(hash, none, sizeof none) == 0 ? 0 : MEMBER_KEY_BYTES));
+    write_bin(out,
+              bytes_of(hash, memcmp(hash, no_hash, sizeof no_hash) == 0 ? 0 : MEMBER_KEY_BYTES));
 }
 
 static enum vote get_vote(const struct membership_member *member)
@@ -111,8 +114,15 @@ static void read_member(struct reader *r, struct membership_member *out)
     read_hash(r, out->token);
 }
 
-/* Reads the members, whose IDs and names must be present and unique. A member is counted only after
- * the check, so that the lookups find only earlier ones. read_invited() does the same. */
+/* Returns true if the member has an ID and a name, and m contains neither. */
+static bool is_new_member(const struct membership *m, const struct membership_member *member)
+{
+    return member->id != 0 && member->name[0] != 0 && membership_find(m, member->id) == NULL &&
+           membership_find_name(m, member->name) == NULL;
+}
+
+/* A member is counted only after the check, so that it is compared only with earlier ones.
+ * read_invitations() does the same. */
 static void read_members(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
@@ -122,17 +132,32 @@ static void read_members(struct reader *r, struct membership *out)
     for (uint32_t i = 0; i < count && r->err == ERR_OK; i++) {
         struct membership_member *member = &out->at[i];
         read_member(r, member);
-        if (r->err == ERR_OK &&
-            (member->id == 0 || member->name[0] == 0 || membership_find(out, member->id) != NULL ||
-             membership_find_name(out, member->name) != NULL)) {
+        if (r->err == ERR_OK && !is_new_member(out, member)) {
             reader_fail(r, ERR_INVALID);
         }
         out->count = i + 1;
     }
 }
 
-/* Reads the invitations, whose names must be unique among members and invitations. */
-static void read_invited(struct reader *r, struct membership *out)
+static void read_invitation(struct reader *r, struct membership_invitation *out)
+{
+    read_array_of(r, INVITATION_FIELDS);
+    read_text(r, out->name, sizeof out->name);
+    read_text(r, out->address, sizeof out->address);
+    out->will_vote = read_bool(r);
+    read_hash(r, out->token);
+    out->uses = read_u32_max(r, UINT32_MAX);
+    out->expires_ms = read_i64(r);
+}
+
+/* Returns true if the name is not empty, and no member or invitation has it. */
+static bool is_unused_name(const struct membership *m, const char *name)
+{
+    return name[0] != 0 && membership_find_name(m, name) == NULL &&
+           membership_find_invitation(m, name) == NULL;
+}
+
+static void read_invitations(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
     if (count > RAFT_MEMBERS_MAX - out->count) {
@@ -140,23 +165,20 @@ static void read_invited(struct reader *r, struct membership *out)
     }
     for (uint32_t i = 0; i < count && r->err == ERR_OK; i++) {
         struct membership_invitation *invited = &out->invited[i];
-        read_array_of(r, INVITATION_FIELDS);
-        read_text(r, invited->name, sizeof invited->name);
-        read_text(r, invited->address, sizeof invited->address);
-        invited->will_vote = read_bool(r);
-        read_hash(r, invited->token);
-        invited->uses = read_u32_max(r, UINT32_MAX);
-        invited->expires_ms = read_i64(r);
-        if (r->err == ERR_OK &&
-            (invited->name[0] == 0 || membership_find_name(out, invited->name) != NULL ||
-             membership_find_invitation(out, invited->name) != NULL)) {
+        read_invitation(r, invited);
+        if (r->err == ERR_OK && !is_unused_name(out, invited->name)) {
             reader_fail(r, ERR_INVALID);
         }
         out->invited_count = i + 1;
     }
 }
 
-/* Reads the removed IDs, which must be unique and must not belong to current members. */
+/* Returns true if the ID is not 0, and no current or removed member has it. */
+static bool is_unused_id(const struct membership *m, raft_id id)
+{
+    return id != 0 && membership_find(m, id) == NULL && !membership_was_removed(m, id);
+}
+
 static void read_removed(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
@@ -169,8 +191,7 @@ static void read_removed(struct reader *r, struct membership *out)
         removed.id = read_u64(r);
         removed.name = read_u64(r);
         removed.key = read_u64(r);
-        if (r->err == ERR_OK && (removed.id == 0 || membership_find(out, removed.id) != NULL ||
-                                 membership_was_removed(out, removed.id))) {
+        if (r->err == ERR_OK && !is_unused_id(out, removed.id)) {
             reader_fail(r, ERR_INVALID);
         }
         out->removed[out->removed_count++] = removed;
@@ -191,7 +212,7 @@ enum err membership_decode(struct bytes payload, struct membership *out)
         reader_fail(&r, ERR_INVALID);
     }
     read_members(&r, out);
-    read_invited(&r, out);
+    read_invitations(&r, out);
     read_removed(&r, out);
     enum err e = reader_end(&r);
     if (e != ERR_OK) {
@@ -249,7 +270,10 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out)
         return e;
     }
     e = roster_decode(out->roster, &scratch);
-    return e == ERR_OK && out->cluster_id == 0 ? ERR_INVALID : e;
+    if (e != ERR_OK) {
+        return e;
+    }
+    return out->cluster_id != 0 ? ERR_OK : ERR_INVALID;
 }
 
 /* ---- Checks and lookups ---------------------------------------------------------------------- */
@@ -288,8 +312,7 @@ void membership_to_raft(const struct membership *m, struct raft_members *out)
 
 bool membership_has_key(const struct membership_member *m, const uint8_t *key)
 {
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    return memcmp(m->key, key != NULL ? key : none, sizeof m->key) == 0;
+    return memcmp(m->key, key != NULL ? key : no_hash, sizeof m->key) == 0;
 }
 
 const struct membership_member *membership_find(const struct membership *m, raft_id id)
@@ -341,8 +364,7 @@ const struct membership_invitation *membership_find_token(const struct membershi
 
 bool membership_has_token(const struct membership_invitation *invitation)
 {
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    return memcmp(invitation->token, none, sizeof none) != 0;
+    return memcmp(invitation->token, no_hash, sizeof no_hash) != 0;
 }
 
 bool membership_was_removed(const struct membership *m, raft_id id)
@@ -395,8 +417,7 @@ bool membership_name_was_removed(const struct membership *m, const char *name)
 
 void membership_set_key(struct membership_member *m, const uint8_t *key)
 {
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    memcpy(m->key, key != NULL ? key : none, sizeof m->key);
+    memcpy(m->key, key != NULL ? key : no_hash, sizeof m->key);
 }
 
 void membership_record_removal(struct membership *m, struct membership_removed removed)

@@ -20,16 +20,18 @@
 #include "wire/rpc.h"
 #include "wire/writer.h"
 
-/* Array length of each message. The common fields are type, from, to, term and cluster_time_us. */
-enum {
-    COMMON_FIELDS = 5,
-    APPEND_FIELDS = COMMON_FIELDS + 7,
-    APPEND_REPLY_FIELDS = COMMON_FIELDS + 6,
-    VOTE_FIELDS = COMMON_FIELDS + 8,
-    VOTE_REPLY_FIELDS = COMMON_FIELDS + 2,
-    TIMEOUT_NOW_FIELDS = COMMON_FIELDS + 2,
-    INSTALL_SNAPSHOT_FIELDS = COMMON_FIELDS + 8,
-    INSTALL_SNAPSHOT_REPLY_FIELDS = COMMON_FIELDS + 6,
+/* The common fields are type, from, to, term and cluster_time_us. */
+enum { COMMON_FIELDS = 5 };
+
+/* Array length of each message. */
+static const uint32_t field_counts[RAFT_MESSAGE_COUNT] = {
+    [RAFT_MESSAGE_APPEND] = COMMON_FIELDS + 7,
+    [RAFT_MESSAGE_APPEND_REPLY] = COMMON_FIELDS + 6,
+    [RAFT_MESSAGE_VOTE] = COMMON_FIELDS + 8,
+    [RAFT_MESSAGE_VOTE_REPLY] = COMMON_FIELDS + 2,
+    [RAFT_MESSAGE_TIMEOUT_NOW] = COMMON_FIELDS + 2,
+    [RAFT_MESSAGE_INSTALL_SNAPSHOT] = COMMON_FIELDS + 8,
+    [RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY] = COMMON_FIELDS + 6,
 };
 
 /* Covers the array header, 14 integers of up to 9 bytes, and 51 bytes for an exit proof. */
@@ -51,9 +53,9 @@ static void write_pos(struct buffer *out, struct raft_pos pos)
     write_u64(out, pos.term);
 }
 
-static void write_common(struct buffer *out, const struct raft_message *m, uint32_t fields)
+static void write_common(struct buffer *out, const struct raft_message *m)
 {
-    write_array(out, fields);
+    write_array(out, field_counts[m->type]);
     write_u64(out, (uint64_t)m->type + RAFT_WIRE_TYPE_BASE);
     write_u64(out, m->from);
     write_u64(out, m->to);
@@ -141,35 +143,29 @@ void raft_message_encode(const struct raft_message *m, const struct wire_entry *
 {
     ASSERT(m->type < RAFT_MESSAGE_COUNT);
     reserve(out, m, entries, chunk);
+    write_common(out, m);
     switch (m->type) {
     case RAFT_MESSAGE_APPEND:
         ASSERT(m->append.count <= RAFT_WIRE_ENTRIES_MAX);
-        write_common(out, m, APPEND_FIELDS);
         write_append(out, &m->append, entries);
         break;
     case RAFT_MESSAGE_APPEND_REPLY:
-        write_common(out, m, APPEND_REPLY_FIELDS);
         write_append_reply(out, &m->append_reply);
         break;
     case RAFT_MESSAGE_VOTE:
-        write_common(out, m, VOTE_FIELDS);
         write_vote(out, &m->vote);
         break;
     case RAFT_MESSAGE_VOTE_REPLY:
-        write_common(out, m, VOTE_REPLY_FIELDS);
         write_bool(out, m->vote_reply.granted);
         write_bool(out, m->vote_reply.prevote);
         break;
     case RAFT_MESSAGE_TIMEOUT_NOW:
-        write_common(out, m, TIMEOUT_NOW_FIELDS);
         write_pos(out, m->timeout_now.last);
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT:
-        write_common(out, m, INSTALL_SNAPSHOT_FIELDS);
         write_install_snapshot(out, &m->install_snapshot, chunk);
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY:
-        write_common(out, m, INSTALL_SNAPSHOT_REPLY_FIELDS);
         write_install_snapshot_reply(out, &m->install_snapshot_reply);
         break;
     case RAFT_MESSAGE_COUNT:
@@ -301,18 +297,9 @@ static void read_install_snapshot_reply(struct reader *r, struct raft_install_sn
     s->sent_us = read_u64(r);
 }
 
-static uint32_t field_count(enum raft_message_type type)
+static bool is_raft_wire_type(uint64_t type)
 {
-    static const uint32_t fields[RAFT_MESSAGE_COUNT] = {
-        [RAFT_MESSAGE_APPEND] = APPEND_FIELDS,
-        [RAFT_MESSAGE_APPEND_REPLY] = APPEND_REPLY_FIELDS,
-        [RAFT_MESSAGE_VOTE] = VOTE_FIELDS,
-        [RAFT_MESSAGE_VOTE_REPLY] = VOTE_REPLY_FIELDS,
-        [RAFT_MESSAGE_TIMEOUT_NOW] = TIMEOUT_NOW_FIELDS,
-        [RAFT_MESSAGE_INSTALL_SNAPSHOT] = INSTALL_SNAPSHOT_FIELDS,
-        [RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY] = INSTALL_SNAPSHOT_REPLY_FIELDS,
-    };
-    return fields[type];
+    return type >= RAFT_WIRE_TYPE_BASE && type < RAFT_WIRE_TYPE_BASE + RAFT_MESSAGE_COUNT;
 }
 
 /* Reads the common fields and checks the array length. */
@@ -320,15 +307,14 @@ static void read_common(struct reader *r, struct raft_message *m)
 {
     uint32_t fields = read_array(r);
     uint64_t type = read_u64(r);
-    if (r->err == ERR_OK &&
-        (type < RAFT_WIRE_TYPE_BASE || type >= RAFT_WIRE_TYPE_BASE + RAFT_MESSAGE_COUNT)) {
+    if (r->err == ERR_OK && !is_raft_wire_type(type)) {
         reader_fail(r, ERR_INVALID);
     }
     if (r->err != ERR_OK) {
         return;
     }
     m->type = (enum raft_message_type)(type - RAFT_WIRE_TYPE_BASE);
-    if (fields != field_count(m->type)) {
+    if (fields != field_counts[m->type]) {
         reader_fail(r, ERR_INVALID);
     }
     m->from = read_u64(r);
@@ -445,8 +431,7 @@ enum peer_frame peer_frame_classify(struct bytes frame)
 
 enum raft_message_type raft_frame_type(struct bytes frame)
 {
-    if (!has_type_byte(frame) || frame.data[1] < RAFT_WIRE_TYPE_BASE ||
-        frame.data[1] >= RAFT_WIRE_TYPE_BASE + RAFT_MESSAGE_COUNT) {
+    if (!has_type_byte(frame) || !is_raft_wire_type(frame.data[1])) {
         return RAFT_MESSAGE_COUNT;
     }
     return (enum raft_message_type)(frame.data[1] - RAFT_WIRE_TYPE_BASE);
