@@ -84,8 +84,8 @@ struct cluster_options cluster_defaults(uint64_t seed)
     };
 }
 
-/* Assigns each host its name, ID and address, and adds all but the spares to members. */
-static void assign_identities(struct cluster *c, struct membership *members)
+/* Assigns each host its name, ID and address, and adds all but the spares to c->members. */
+static void assign_identities(struct cluster *c)
 {
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         snprintf(c->names[i], sizeof c->names[i], "n%u", i + 1);
@@ -94,18 +94,52 @@ static void assign_identities(struct cluster *c, struct membership *members)
         if (i >= c->options.nodes) {
             continue; /* spare host */
         }
-        struct membership_member *m = &members->at[members->count++];
+        struct membership_member *m = &c->members.at[c->members.count++];
         *m = (struct membership_member){.id = c->ids[i], .voter = true};
         memcpy(m->name, c->names[i], sizeof c->names[i]);
         memcpy(m->address, c->addresses[i], sizeof c->addresses[i]);
     }
 }
 
-static void make_host(struct cluster *c, uint32_t i, const struct membership *members)
+static struct node_options make_node_options(const struct cluster *c, uint32_t i)
 {
     const struct cluster_options *o = &c->options;
     const struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
     ASSERT(kv.size > 0);
+    struct node_options options = {
+        .name = c->names[i],
+        .peer_address = c->addresses[i],
+        .cluster = CLUSTER_NAME,
+        .members = c->members,
+        .raft = o->raft,
+        .segment_bytes = o->segment_bytes,
+        .session_ttl_ms = o->session_ttl_ms,
+        .initial_cluster_version = o->max_cluster_version == 0 ? MACHINES_CLUSTER_VERSION : 0,
+        .max_cluster_version = o->max_cluster_version,
+        .history_bytes_max = o->history_bytes_max,
+        .stall_tolerance_ms = o->stall_tolerance_ms,
+        .range_bytes_max = o->range_bytes_max,
+        .cache_bytes_max = o->cache_bytes_max,
+        .pending_max = o->pending_max,
+        .proposal_bytes_max = o->proposal_bytes_max,
+        .snapshot = o->snapshot,
+        .coverage = o->coverage,
+        .kv_source = o->kv_source != NULL ? o->kv_source : (const char *)kv.data,
+        .kv_source_size = o->kv_source != NULL ? o->kv_source_size : kv.size,
+    };
+    /* Without member IDs, the node must bootstrap or join the cluster. */
+    const bool is_spare = i >= o->nodes;
+    if (o->bootstrap || is_spare) {
+        for (uint32_t m = 0; m < options.members.count; m++) {
+            options.members.at[m].id = 0;
+        }
+    }
+    return options;
+}
+
+static void make_host(struct cluster *c, uint32_t i)
+{
+    const struct cluster_options *o = &c->options;
     struct rng rng;
     rng_seed(&rng, world_next_seed(c->world));
     /* Boot clocks are unrelated, whereas wall clocks differ by up to ten seconds. */
@@ -117,29 +151,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .hosts = c->hosts_count,
         .keys = o->keys,
         .all = c->hosts,
-        .node =
-            {
-                .name = c->names[i],
-                .peer_address = c->addresses[i],
-                .cluster = CLUSTER_NAME,
-                .members = *members,
-                .raft = o->raft,
-                .segment_bytes = o->segment_bytes,
-                .session_ttl_ms = o->session_ttl_ms,
-                .initial_cluster_version =
-                    o->max_cluster_version == 0 ? MACHINES_CLUSTER_VERSION : 0,
-                .max_cluster_version = o->max_cluster_version,
-                .history_bytes_max = o->history_bytes_max,
-                .stall_tolerance_ms = o->stall_tolerance_ms,
-                .range_bytes_max = o->range_bytes_max,
-                .cache_bytes_max = o->cache_bytes_max,
-                .pending_max = o->pending_max,
-                .proposal_bytes_max = o->proposal_bytes_max,
-                .snapshot = o->snapshot,
-                .coverage = o->coverage,
-                .kv_source = o->kv_source != NULL ? o->kv_source : (const char *)kv.data,
-                .kv_source_size = o->kv_source != NULL ? o->kv_source_size : kv.size,
-            },
+        .node = make_node_options(c, i),
         .clock = {.rate_ppm = o->rate_ppm[i], .boot_us = boot_us, .wall_ms = wall_ms},
         .disk = o->disk,
         .start_time = {.min_us = 1 * MS, .max_us = 10 * MS},
@@ -160,12 +172,6 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .should_crash = o->should_crash,
         .should_crash_ctx = o->should_crash_ctx,
     };
-    /* Without member IDs, the node must bootstrap or join the cluster. */
-    if (o->bootstrap || i >= o->nodes) {
-        for (uint32_t m = 0; m < members->count; m++) {
-            options.node.members.at[m].id = 0;
-        }
-    }
     c->hosts[i] = sim_process_new(c->world, c->net, &options, safety_watch(c->safety));
 }
 
@@ -178,6 +184,33 @@ static struct safety_limits make_safety_limits(const struct cluster_options *o)
         .window_bytes = o->raft.window_bytes,
         .append_bytes = o->raft.append_bytes_max,
     };
+}
+
+static struct safety *make_safety(struct cluster *c)
+{
+    const struct cluster_options *options = &c->options;
+    const uint32_t initial_voters = (uint32_t)((UINT64_C(1) << options->nodes) - 1); /* bitmask */
+    return safety_new(c->world, c->timeline,
+                      &(struct safety_options){
+                          .hosts = c->hosts_count,
+                          .unique_values = options->clients.clients > 0,
+                          .voters = initial_voters,
+                          .ids = c->ids,
+                          .all = c->hosts,
+                          .leases = options->leases,
+                          .drift_permille = options->raft.drift_permille,
+                          .leader_work = options->leases,
+                          .script_limits = options->script_limits,
+                          .limits = make_safety_limits(options),
+                          .marks = options->marks,
+                          .promised = options->promised,
+                          .promised_ctx = options->promised_ctx,
+                          .in_transfer = options->in_transfer,
+                          .in_transfer_ctx = options->in_transfer_ctx,
+                          .rejected = options->rejected,
+                          .applied = options->applied,
+                          .observer_ctx = options->observer_ctx,
+                      });
 }
 
 struct cluster *cluster_new(const struct cluster_options *options)
@@ -199,34 +232,14 @@ struct cluster *cluster_new(const struct cluster_options *options)
                                        .reconnect_delay = {.min_us = 10 * MS, .max_us = 200 * MS},
                                        .break_after = {.min_us = 100 * MS, .max_us = 3000 * MS},
                                    });
-    c->safety = safety_new(c->world, c->timeline,
-                           &(struct safety_options){
-                               .hosts = hosts,
-                               .unique_values = options->clients.clients > 0,
-                               .voters = (uint32_t)((UINT64_C(1) << options->nodes) - 1),
-                               .ids = c->ids,
-                               .all = c->hosts,
-                               .leases = options->leases,
-                               .drift_permille = options->raft.drift_permille,
-                               .leader_work = options->leases,
-                               .script_limits = options->script_limits,
-                               .limits = make_safety_limits(options),
-                               .marks = options->marks,
-                               .promised = options->promised,
-                               .ctx = options->promised_ctx,
-                               .in_transfer = options->in_transfer,
-                               .in_transfer_ctx = options->in_transfer_ctx,
-                               .rejected = options->rejected,
-                               .applied = options->applied,
-                               .observer_ctx = options->observer_ctx,
-                           });
+    c->safety = make_safety(c);
     c->events = events_new(c->world);
     c->programs = sim_programs_new();
     c->http_servers = http_servers_new();
     c->actions = script_actions_new(c->world);
-    assign_identities(c, &c->members);
+    assign_identities(c);
     for (uint32_t i = 0; i < hosts; i++) {
-        make_host(c, i, &c->members);
+        make_host(c, i);
     }
     c->clients = sim_clients_new(c->world, c->safety, c->hosts, hosts, &options->clients);
     return c;
@@ -257,6 +270,12 @@ void cluster_free(struct cluster *c)
 bool cluster_run(struct cluster *c, uint64_t duration_us)
 {
     return world_run_until(c->world, world_now_us(c->world) + duration_us);
+}
+
+/* Returns false if the deadline has already passed, or if the simulation stops. */
+static bool run_until_next_poll(struct cluster *c, uint64_t deadline_us)
+{
+    return world_now_us(c->world) < deadline_us && cluster_run(c, POLL_INTERVAL_US);
 }
 
 /* Returns NULL if the host has no running node. */
@@ -304,9 +323,9 @@ static bool leader_is_ready(const struct cluster *c, uint32_t leader)
 
 uint32_t cluster_await_leader(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + timeout_us;
+    uint64_t deadline_us = world_now_us(c->world) + timeout_us;
     while (!leader_is_ready(c, cluster_leader(c))) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
+        if (!run_until_next_poll(c, deadline_us)) {
             return CLUSTER_NO_HOST;
         }
     }
@@ -342,11 +361,11 @@ static bool all_applied(const struct cluster *c, raft_index index)
 
 bool cluster_await_progress(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + timeout_us;
+    uint64_t deadline_us = world_now_us(c->world) + timeout_us;
     const struct sim_clients_stats *stats = sim_clients_stats(c->clients);
     uint64_t sets = stats->sets_done;
     while (stats->sets_done == sets || !all_applied(c, safety_committed(c->safety))) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
+        if (!run_until_next_poll(c, deadline_us)) {
             return false;
         }
     }
@@ -376,9 +395,9 @@ bool cluster_has_converged(const struct cluster *c)
 
 bool cluster_await_convergence(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + timeout_us;
+    uint64_t deadline_us = world_now_us(c->world) + timeout_us;
     while (!cluster_has_converged(c)) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
+        if (!run_until_next_poll(c, deadline_us)) {
             return false;
         }
     }
@@ -503,18 +522,15 @@ enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_chan
     return c->change_outcome;
 }
 
-/* Returns true if host is the last initial member that still has its original disk. With all disks
- * empty, the initial members would bootstrap a second cluster, so an operator must remove the
- * bootstrap list. */
-static bool is_last_original_disk(const struct cluster *c, uint32_t host)
+/* Returns true if a wipe has replaced the disk of every initial member. */
+static bool are_original_disks_gone(const struct cluster *c)
 {
     for (uint32_t i = 0; i < c->options.nodes; i++) {
-        const bool has_original_disk = c->ids[i] <= SIM_NET_HOSTS_MAX; /* see cluster_wipe() */
-        if (i != host && has_original_disk) {
+        if (c->ids[i] == c->members.at[i].id) {
             return false;
         }
     }
-    return host < c->options.nodes;
+    return true;
 }
 
 void cluster_wipe(struct cluster *c, uint32_t host)
@@ -523,7 +539,10 @@ void cluster_wipe(struct cluster *c, uint32_t host)
     c->ids[host] += SIM_NET_HOSTS_MAX; /* an ID that no host has had */
     sim_net_new_disk(c->net, host);
     sim_process_wipe(c->hosts[host]);
-    if (is_last_original_disk(c, host)) {
+    /* With all disks empty, the initial members would bootstrap a second cluster, so an operator
+     * must remove the bootstrap list. */
+    const bool is_initial_member = host < c->options.nodes;
+    if (is_initial_member && are_original_disks_gone(c)) {
         sim_process_disable_bootstrap(c->hosts[host]);
     }
     safety_reset_disk(c->safety, host);

@@ -16,11 +16,15 @@ enum { VALUE_MAX = 64, KEY_BYTES = 16, REGISTERS_MAX = 64, NAME_BYTES = 16 };
 /* A client's pending operation. The version of a register is the log index of its last set. */
 struct operation {
     uint32_t number; /* ID in the history */
-    uint32_t key;    /* number of the register */
+    uint32_t register_number;
     bool is_get;
+    const char *read_mode; /* consistency of a get */
+    char value[VALUE_MAX]; /* of a set */
+    bool is_keyed;         /* a set that sends its idempotency key, and so may be retried */
+    uint8_t idempotency_key[KEY_BYTES];
     uint64_t invoked_us;
-    raft_index floor; /* newest register version observed before invocation */
-    raft_index index; /* version written or read; 0 if never set */
+    raft_index known_version; /* newest version observed before invocation */
+    raft_index version;       /* version written or read; 0 if never set */
 };
 
 struct client {
@@ -28,15 +32,10 @@ struct client {
     uint32_t number;
     bool busy;
     uint64_t attempt_id; /* identifies the current attempt and its timer; 0 between operations */
-    uint32_t attempts_count; /* of the current operation */
-    uint32_t host;           /* most recently used host */
-    /* Current operation. */
-    struct operation operation;
-    bool keyed;        /* a set with an idempotency key, which may be retried */
-    const char *read;  /* read consistency mode */
-    uint64_t sequence; /* makes each value unique, so that it identifies its log entry */
-    char value[VALUE_MAX];
-    uint8_t idempotency_key[KEY_BYTES];
+    uint32_t attempts_count;    /* of the current operation */
+    uint32_t host;              /* most recently used host */
+    uint64_t sequence;          /* makes each value unique, so that it identifies its log entry */
+    struct operation operation; /* valid if busy */
 };
 
 /* Context of a reply callback. */
@@ -70,7 +69,7 @@ static void send_attempt(struct client *c);
 
 static void register_name(const struct operation *o, char name[NAME_BYTES])
 {
-    snprintf(name, NAME_BYTES, "r%u", o->key);
+    snprintf(name, NAME_BYTES, "r%u", o->register_number);
 }
 
 static void record_invocation(struct client *c, struct operation *o)
@@ -82,7 +81,7 @@ static void record_invocation(struct client *c, struct operation *o)
                                     .client = c->number,
                                     .function = o->is_get ? HISTORY_READ : HISTORY_WRITE,
                                     .key = bytes_of_string(name),
-                                    .value = bytes_of_string(c->value),
+                                    .value = bytes_of_string(o->value),
                                     .position = o->invoked_us,
                                 },
                                 &o->number);
@@ -103,19 +102,19 @@ static void begin_operation(struct client *c)
     struct sim_clients *all = c->all;
     struct operation *o = &c->operation;
     *o = (struct operation){.invoked_us = world_now_us(all->world)};
-    o->key = (uint32_t)rng_range(&all->rng, 0, all->options.registers);
+    o->register_number = (uint32_t)rng_range(&all->rng, 0, all->options.registers);
     o->is_get = rng_chance(&all->rng, all->options.gets);
-    o->floor = all->newest[o->key];
+    o->known_version = all->newest[o->register_number];
     c->busy = true;
     c->attempts_count = 0;
     c->sequence++;
-    c->read = pick_read_mode(all, o);
-    c->keyed = !o->is_get && rng_chance(&all->rng, all->options.keyed);
-    snprintf(c->value, sizeof c->value, "c%u.%llu.%0*u", c->number, (unsigned long long)c->sequence,
+    o->read_mode = pick_read_mode(all, o);
+    o->is_keyed = !o->is_get && rng_chance(&all->rng, all->options.keyed);
+    snprintf(o->value, sizeof o->value, "c%u.%llu.%0*u", c->number, (unsigned long long)c->sequence,
              (int)all->options.value_bytes, 0u);
     for (size_t i = 0; i < KEY_BYTES; i += sizeof(uint64_t)) {
         uint64_t word = rng_next(&all->rng);
-        memcpy(c->idempotency_key + i, &word, sizeof word);
+        memcpy(o->idempotency_key + i, &word, sizeof word);
     }
     record_invocation(c, o);
     send_attempt(c);
@@ -142,34 +141,43 @@ static void end_operation(struct client *c, enum history_outcome outcome, struct
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-/* Encodes the request [machine, name, arguments, options] into all->params. */
-static void encode_params(struct client *c, const struct operation *o)
+static void write_arguments(struct buffer *out, const struct operation *o)
 {
-    struct buffer *b = &c->all->params;
     char name[NAME_BYTES];
     register_name(o, name);
-    buffer_clear(b);
-    write_array(b, 4);
-    write_text(b, "kv");
-    write_text(b, o->is_get ? "get" : "set");
-    write_map(b, o->is_get ? 1 : 2);
-    write_text(b, "key");
-    write_text(b, name);
-    if (o->is_get) {
-        write_map(b, 2);
-        write_text(b, "read");
-        write_text(b, c->read);
-    } else {
-        write_text(b, "value");
-        write_text(b, c->value);
-        write_map(b, c->keyed ? 2 : 1);
-        if (c->keyed) {
-            write_text(b, "idempotency_key");
-            write_bin(b, bytes_of(c->idempotency_key, sizeof c->idempotency_key));
-        }
+    write_map(out, o->is_get ? 1 : 2);
+    write_text_field(out, "key", name);
+    if (!o->is_get) {
+        write_text_field(out, "value", o->value);
     }
-    write_text(b, "timeout_ms");
-    write_u64(b, c->all->options.timeout.max_us / 1000 + 1);
+}
+
+static void write_options(struct buffer *out, const struct operation *o, uint64_t timeout_ms)
+{
+    if (o->is_get) {
+        write_map(out, 2);
+        write_text_field(out, "read", o->read_mode);
+    } else if (o->is_keyed) {
+        write_map(out, 2);
+        write_text(out, "idempotency_key");
+        write_bin(out, bytes_of(o->idempotency_key, sizeof o->idempotency_key));
+    } else {
+        write_map(out, 1);
+    }
+    write_u64_field(out, "timeout_ms", timeout_ms);
+}
+
+/* Encodes the request [machine, name, arguments, options] into all->params. */
+static void encode_params(struct sim_clients *all, const struct operation *o)
+{
+    struct buffer *out = &all->params;
+    buffer_clear(out);
+    write_array(out, 4);
+    write_text(out, "kv");
+    write_text(out, o->is_get ? "get" : "set");
+    write_arguments(out, o);
+    /* The node's timeout is longer than any that the client picks for an attempt. */
+    write_options(out, o, all->options.timeout.max_us / 1000 + 1);
 }
 
 /* Checks that a completed operation is ordered after those that completed before it started, and
@@ -181,26 +189,29 @@ static void check_and_record_version(struct client *c, const struct operation *o
     if (all->options.skip_order_check) {
         return;
     }
-    if (o->index < o->floor || (!o->is_get && o->index == o->floor)) {
+    const bool is_in_order =
+        o->is_get ? o->version >= o->known_version : o->version > o->known_version;
+    if (!is_in_order) {
         safety_fail(all->safety, c->host, "linearizable",
                     "client %u %s register %u at entry %llu, but entry %llu was observed before "
                     "the operation started (at %.6f s)",
-                    c->number, o->is_get ? "reads" : "sets", o->key, (unsigned long long)o->index,
-                    (unsigned long long)o->floor, (double)o->invoked_us / 1e6);
+                    c->number, o->is_get ? "reads" : "sets", o->register_number,
+                    (unsigned long long)o->version, (unsigned long long)o->known_version,
+                    (double)o->invoked_us / 1e6);
     }
-    if (o->index > all->newest[o->key]) {
-        all->newest[o->key] = o->index;
+    if (o->version > all->newest[o->register_number]) {
+        all->newest[o->register_number] = o->version;
     }
 }
 
 static void on_set_reply(struct client *c)
 {
     struct operation *o = &c->operation;
-    o->index = safety_command_index(c->all->safety, bytes_of_string(c->value));
-    if (o->index == 0) {
+    o->version = safety_command_index(c->all->safety, bytes_of_string(o->value));
+    if (o->version == 0) {
         safety_fail(c->all->safety, c->host, "acknowledged means applied",
                     "client %u received an acknowledgment for %s, but no node has applied it",
-                    c->number, c->value);
+                    c->number, o->value);
     }
     check_and_record_version(c, o);
     end_operation(c, HISTORY_OK, (struct bytes){0});
@@ -227,8 +238,8 @@ static void on_get_reply(struct client *c, struct bytes result)
     struct operation *o = &c->operation;
     struct bytes value = extract_value(result);
     if (value.data != NULL) {
-        o->index = safety_command_index(c->all->safety, value);
-        if (o->index == 0) {
+        o->version = safety_command_index(c->all->safety, value);
+        if (o->version == 0) {
             safety_fail(c->all->safety, c->host, "linearizable",
                         "client %u reads %.*s, which no node has applied", c->number,
                         (int)value.size, (const char *)value.data);
@@ -269,13 +280,14 @@ static void send_attempt(struct client *c)
 {
     struct sim_clients *all = c->all;
     const struct operation *o = &c->operation;
-    if (c->attempts_count > 0 || rng_chance(&all->rng, HOST_CHANGE_CHANCE)) {
+    const bool is_retry = c->attempts_count > 0;
+    if (is_retry || rng_chance(&all->rng, HOST_CHANGE_CHANCE)) {
         c->host = (uint32_t)rng_range(&all->rng, 0, all->hosts_count);
     }
     c->attempts_count++;
     c->attempt_id = ++all->last_attempt_id;
     all->stats.attempts++;
-    encode_params(c, o);
+    encode_params(all, o);
     struct attempt *attempt = NEW(struct attempt);
     *attempt = (struct attempt){.client = c, .id = c->attempt_id, .operation = o->number};
     struct bytes method = bytes_of_string(o->is_get ? "query" : "propose");
@@ -295,8 +307,8 @@ static void on_timeout(void *ctx, uint64_t attempt_id)
     }
     const struct operation *o = &c->operation;
     /* A set without an idempotency key is not retried, because it could be applied twice. */
-    bool again = (o->is_get || c->keyed) && c->attempts_count < c->all->options.attempts_max;
-    if (again) {
+    bool may_retry = (o->is_get || o->is_keyed) && c->attempts_count < c->all->options.attempts_max;
+    if (may_retry) {
         send_attempt(c);
     } else {
         end_operation(c, HISTORY_UNKNOWN, (struct bytes){0});

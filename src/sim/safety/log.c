@@ -14,6 +14,17 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
     return index <= h->length && h->hashes != NULL ? h->hashes[index] : 0;
 }
 
+static struct pair_key config_key(uint64_t prefix_hash)
+{
+    return (struct pair_key){.a = prefix_hash, .b = 0};
+}
+
+/* The checker uses 0 for a hash that is absent, so real hashes get their lowest bit set. */
+static uint64_t nonzero(uint64_t hash)
+{
+    return hash | 1;
+}
+
 /* Appends an entry to the host's modeled log. Unless record_config() has seen this prefix, the
  * entry inherits the voters of its predecessor. Index 0 stands for the empty log. */
 static void push_hash(struct safety *s, uint32_t host, uint64_t hash)
@@ -26,8 +37,9 @@ static void push_hash(struct safety *s, uint32_t host, uint64_t hash)
         h->voters = alloc_resize(h->voters, h->capacity, sizeof *h->voters);
         h->voters[0] = s->options.voters;
     }
-    const uint64_t *voters = pair_map_get(&s->configs, (struct pair_key){.a = hash, .b = 0});
-    h->hashes[++h->length] = hash;
+    const uint64_t *voters = pair_map_get(&s->configs, config_key(hash));
+    h->length++;
+    h->hashes[h->length] = hash;
     h->voters[h->length] = voters != NULL ? (uint32_t)*voters : h->voters[h->length - 1];
 }
 
@@ -50,7 +62,7 @@ static void record_config(struct safety *s, uint32_t host, uint64_t hash, struct
             voters |= UINT32_C(1) << i;
         }
     }
-    pair_map_put(&s->configs, (struct pair_key){.a = hash, .b = 0}, voters);
+    pair_map_put(&s->configs, config_key(hash), voters);
 }
 
 uint32_t safety_log_voters(const struct safety *s, uint32_t host)
@@ -85,8 +97,10 @@ static void record_entry(struct safety *s, uint32_t host, const struct raft *cor
             s, host, "log matching", "entry %llu has term %llu in the core and %llu in the node",
             (unsigned long long)index, (unsigned long long)term, (unsigned long long)logged_term);
     }
-    uint64_t hash = safety_hash(safety_hash(before, term), XXH3_64bits(body.data, body.size)) | 1;
-    if (pair_map_put(&s->prefixes, key, hash) != hash) {
+    uint64_t hash =
+        nonzero(safety_hash(safety_hash(before, term), XXH3_64bits(body.data, body.size)));
+    const uint64_t first_seen = pair_map_put(&s->prefixes, key, hash);
+    if (first_seen != hash) {
         safety_fail(
             s, host, "log matching",
             "log prefix up to (%llu, term %llu) differs from another log containing that entry",
@@ -120,8 +134,9 @@ void safety_log_replaced(struct safety *s, uint32_t host, struct raft_pos base)
     }
     const struct pair_key key = {.a = base.index, .b = base.term};
     const uint64_t *known = pair_map_get(&s->prefixes, key);
-    if (base.index > s->committed_count || known == NULL ||
-        *known != s->committed[base.index].hash) {
+    const bool is_committed = base.index <= s->committed_count && known != NULL &&
+                              *known == s->committed[base.index].hash;
+    if (!is_committed) {
         safety_fail(s, host, "snapshots contain only committed entries",
                     "log starts after uncommitted entry (%llu, term %llu)",
                     (unsigned long long)base.index, (unsigned long long)base.term);
@@ -278,8 +293,6 @@ static struct bytes command_value(struct bytes payload)
     return reader_end(&r) == ERR_OK ? value : (struct bytes){0};
 }
 
-/* Duplicates are detected by session and sequence number or, if clients write unique values, by
- * value. The latter also catches bugs in session handling. */
 static struct pair_key sequence_key(const struct entry *entry)
 {
     return (struct pair_key){.a = XXH3_64bits(entry->session, sizeof entry->session),
@@ -293,13 +306,27 @@ static struct pair_key value_key(struct bytes value)
 }
 
 static void check_applied_once(struct safety *s, uint32_t host, raft_index index,
-                               struct pair_key key, struct bytes value)
+                               struct pair_key key, struct bytes description)
 {
     raft_index first = pair_map_put(&s->commands, key, index);
     if (first != index) {
         safety_fail(s, host, "each command once", "%.*s took effect at %llu and again at %llu",
-                    (int)value.size, (const char *)value.data, (unsigned long long)first,
-                    (unsigned long long)index);
+                    (int)description.size, (const char *)description.data,
+                    (unsigned long long)first, (unsigned long long)index);
+    }
+}
+
+/* Checks that a command has not taken effect before. It is identified by session and sequence
+ * number or, if clients write unique values, by value. The latter also catches bugs in session
+ * handling. */
+static void check_command(struct safety *s, uint32_t host, raft_index index,
+                          const struct entry *entry)
+{
+    struct bytes value = command_value(entry->payload);
+    if (s->options.unique_values && value.size > 0) {
+        check_applied_once(s, host, index, value_key(value), value);
+    } else if (entry->seq > 0) {
+        check_applied_once(s, host, index, sequence_key(entry), bytes_of_string("a command"));
     }
 }
 
@@ -309,11 +336,10 @@ raft_index safety_command_index(const struct safety *s, struct bytes value)
     return index != NULL ? *index : 0;
 }
 
-/* Never returns 0, which means "not applied" in struct committed. */
 static uint64_t state_hash_of(const struct safety *s, uint32_t host)
 {
     const struct state_hash state = state_hash(node_state(s->hosts[host].node));
-    return safety_hash(state.lo, state.hi) | 1;
+    return nonzero(safety_hash(state.lo, state.hi));
 }
 
 bool safety_log_is_disputed(const struct safety *s, raft_index index)
@@ -346,7 +372,7 @@ void safety_log_restored(struct safety *s, uint32_t host, raft_index last)
     }
 }
 
-/* Hashes an entry, its outcome and the resulting state. Never returns 0. */
+/* Hashes an entry, its outcome and the resulting state. */
 static uint64_t hash_applied(const struct safety *s, uint32_t host, struct raft_pos pos,
                              const struct entry *entry, enum err outcome, bool duplicate)
 {
@@ -357,7 +383,7 @@ static uint64_t hash_applied(const struct safety *s, uint32_t host, struct raft_
     hash = safety_hash(hash, (uint64_t)entry->cluster_time_ms);
     hash = safety_hash(hash, (uint64_t)entry->wall_ms);
     hash = safety_hash(hash, state.lo);
-    return safety_hash(hash, state.hi) | 1;
+    return nonzero(safety_hash(hash, state.hi));
 }
 
 void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
@@ -375,7 +401,9 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
     struct committed *c = ensure_committed(s, pos.index);
     /* The first node to apply an entry sets the expected result. While nodes may disagree because
      * of a skip, the latest result replaces it. */
-    if (c->applied_hash == 0 || (c->applied_hash != hash && safety_log_is_disputed(s, pos.index))) {
+    const bool is_first = c->applied_hash == 0;
+    const bool differs = c->applied_hash != hash;
+    if (is_first || (differs && safety_log_is_disputed(s, pos.index))) {
         c->applied_hash = hash;
         c->state_hash = state_hash_of(s, host);
         if (entry->kind == ENTRY_CONFIG) {
@@ -384,7 +412,7 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
         if (duplicate) {
             s->stats.duplicates++;
         }
-    } else if (c->applied_hash != hash) {
+    } else if (differs) {
         safety_fail(
             s, host, "state machine safety",
             "nodes disagree on entry %llu (term %llu), its outcome (%s%s) or the resulting state",
@@ -392,12 +420,6 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
             duplicate ? ", duplicate" : "");
     }
     if (entry->kind == ENTRY_COMMAND && outcome == ERR_OK && !duplicate) {
-        struct bytes value = command_value(entry->payload);
-        if (s->options.unique_values && value.size > 0) {
-            check_applied_once(s, host, pos.index, value_key(value), value);
-        } else if (entry->seq > 0) {
-            check_applied_once(s, host, pos.index, sequence_key(entry),
-                               bytes_of_string("a command"));
-        }
+        check_command(s, host, pos.index, entry);
     }
 }

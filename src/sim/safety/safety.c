@@ -50,9 +50,9 @@ static void check_vote(struct safety *s, uint32_t host, raft_term term, raft_id 
 static void record_leader(struct safety *s, uint32_t host)
 {
     struct host_model *h = &s->hosts[host];
-    uint64_t first =
-        pair_map_put(&s->leaders, (struct pair_key){.a = h->term, .b = 0}, (uint64_t)host + 1);
-    if (first != (uint64_t)host + 1) {
+    const uint64_t number = (uint64_t)host + 1; /* as in the node's name */
+    uint64_t first = pair_map_put(&s->leaders, (struct pair_key){.a = h->term, .b = 0}, number);
+    if (first != number) {
         safety_fail(s, host, "election safety",
                     "n%u is leader of term %llu, which already had leader n%llu", host + 1,
                     (unsigned long long)h->term, (unsigned long long)first);
@@ -184,18 +184,43 @@ static void check_truncation(struct safety *s, uint32_t host, struct before_step
     }
 }
 
+static void count_step(struct safety_stats *stats, const struct raft_event *event)
+{
+    stats->steps++;
+    if (event->type == RAFT_EVENT_EXIT_PROOF) {
+        stats->exit_proofs++;
+    } else if (event->type == RAFT_EVENT_RECEIVE) {
+        stats->received[event->receive.message->type]++;
+    }
+}
+
+/* A quarantine means that a node's data may be a clone, an older copy or damaged. No simulated
+ * fault should cause one, unless a test has corrupted the host's state. */
+static void check_quarantine(struct safety *s, uint32_t host)
+{
+    const struct host_model *h = &s->hosts[host];
+    if (node_quarantine(h->node) != NULL && !safety_is_corrupted(s, host)) {
+        safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
+    }
+}
+
+/* Makes the next check_progress() examine the leader's match index for this peer. */
+static void mark_peer_updated(struct safety *s, uint32_t leader, raft_id peer)
+{
+    for (uint32_t i = 0; i < s->options.hosts; i++) {
+        if (s->options.ids[i] == peer) {
+            s->hosts[leader].updated_peers |= UINT64_C(1) << i;
+        }
+    }
+}
+
 static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
                        const struct raft_effects *effects)
 {
     struct safety *s = ctx;
     struct host_model *h = &s->hosts[host];
     const struct raft *core = node_raft(h->node);
-    s->stats.steps++;
-    if (event->type == RAFT_EVENT_EXIT_PROOF) {
-        s->stats.exit_proofs++;
-    } else if (event->type == RAFT_EVENT_RECEIVE) {
-        s->stats.received[event->receive.message->type]++;
-    }
+    count_step(&s->stats, event);
     timeline_step(s->timeline, safety_timeline_position(s, host), event, effects, core);
     world_mix(s->world, (uint64_t)event->type << 32 | effects->messages_count,
               raft_current_term(core) << 32 ^ effects->commit_index);
@@ -204,11 +229,7 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     track_step(s, host, core);
     track_snapshots(s, host, event, effects);
     raft_check(core);
-    /* A quarantine means that a node's data may be a clone, an older copy or damaged. No simulated
-     * fault should cause one, unless a test has corrupted the host's state. */
-    if (node_quarantine(h->node) != NULL && !safety_is_corrupted(s, host)) {
-        safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
-    }
+    check_quarantine(s, host);
     safety_time_check(s, host);
     if (effects->persist.write_seq != 0) {
         if (effects->persist.truncate_from != 0) {
@@ -218,11 +239,7 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
         safety_durable_record_write(s, host, effects);
     }
     if (event->type == RAFT_EVENT_RECEIVE && h->role == RAFT_LEADER) {
-        for (uint32_t i = 0; i < s->options.hosts; i++) {
-            if (s->options.ids[i] == event->receive.message->from) {
-                h->updated_peers |= UINT64_C(1) << i;
-            }
-        }
+        mark_peer_updated(s, host, event->receive.message->from);
     }
 }
 
@@ -247,8 +264,9 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
     }
     h->applied_cluster_time_ms = entry->cluster_time_ms;
     safety_log_applied(s, host, pos, entry, outcome, duplicate);
-    safety_hooks_applied(h, pos.index, entry, outcome == ERR_OK && !duplicate);
-    safety_fencing_applied(s, host, pos.index, entry, outcome == ERR_OK && !duplicate);
+    const bool took_effect = outcome == ERR_OK && !duplicate;
+    safety_hooks_applied(h, pos.index, entry, took_effect);
+    safety_fencing_applied(s, host, pos.index, entry, took_effect);
     if (s->options.applied != NULL) {
         s->options.applied(s->options.observer_ctx, host, pos, entry, outcome, duplicate);
     }
@@ -258,12 +276,13 @@ static void on_restored(void *ctx, uint32_t host, struct raft_pos last)
 {
     struct safety *s = ctx;
     struct host_model *h = &s->hosts[host];
-    if (last.index < h->last_applied && !safety_log_is_disputed(s, h->last_applied)) {
+    const bool is_rollback = last.index < h->last_applied;
+    if (is_rollback && !safety_log_is_disputed(s, h->last_applied)) {
         safety_fail(s, host, "monotonic applied index",
                     "snapshot moved the applied index back from %llu to %llu",
                     (unsigned long long)h->last_applied, (unsigned long long)last.index);
     }
-    if (last.index < h->last_applied) {
+    if (is_rollback) {
         h->applied_cluster_time_ms = 0; /* A rollback applies earlier entries again. */
     }
     h->last_applied = last.index;
@@ -276,6 +295,14 @@ static bool is_prevote(const struct raft_message *m)
 {
     return (m->type == RAFT_MESSAGE_VOTE && m->vote.prevote) ||
            (m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.prevote);
+}
+
+/* Returns true if the message grants a vote, or acknowledges entries or a snapshot. */
+static bool is_promise(const struct raft_message *m)
+{
+    return (m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.granted) ||
+           (m->type == RAFT_MESSAGE_APPEND_REPLY && !m->append_reply.rejected) ||
+           (m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY && m->install_snapshot_reply.installed);
 }
 
 static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
@@ -300,12 +327,8 @@ static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
         check_vote(s, host, m->term, m->to);
     }
     safety_durable_check_message(s, host, m);
-    bool promise =
-        (m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.granted) ||
-        (m->type == RAFT_MESSAGE_APPEND_REPLY && !m->append_reply.rejected) ||
-        (m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY && m->install_snapshot_reply.installed);
-    if (promise && s->options.promised != NULL) {
-        s->options.promised(s->options.ctx, host);
+    if (is_promise(m) && s->options.promised != NULL) {
+        s->options.promised(s->options.promised_ctx, host);
     }
 }
 
@@ -344,6 +367,18 @@ static void check_lease(struct safety *s, uint32_t host)
     }
 }
 
+static void check_match(struct safety *s, uint32_t leader, uint32_t follower, raft_index match)
+{
+    const raft_index durable = s->hosts[follower].durable_index;
+    if (match > durable ||
+        safety_log_hash(s, follower, match) != safety_log_hash(s, leader, match)) {
+        safety_fail(s, leader, "the match index is durable on the follower",
+                    "the match index is %llu for n%u, but its durable log matches only up "
+                    "to %llu at most",
+                    (unsigned long long)match, follower + 1, (unsigned long long)durable);
+    }
+}
+
 /* Checks the leader's match indexes against the logs of followers in the same term. */
 static void check_progress(struct safety *s, uint32_t leader)
 {
@@ -361,18 +396,10 @@ static void check_progress(struct safety *s, uint32_t leader)
                         (unsigned long long)peer.match, (unsigned long long)peer.next);
         }
         for (uint32_t i = 0; i < s->options.hosts; i++) {
-            const struct host_model *follower = &s->hosts[i];
-            if (i == leader || s->options.ids[i] != peer.id || follower->term != h->term ||
-                (updated_peers >> i & 1) == 0) {
-                continue;
-            }
-            if (peer.match > follower->durable_index ||
-                safety_log_hash(s, i, peer.match) != safety_log_hash(s, leader, peer.match)) {
-                safety_fail(s, leader, "the match index is durable on the follower",
-                            "the match index is %llu for n%u, but its durable log matches only up "
-                            "to %llu at most",
-                            (unsigned long long)peer.match, i + 1,
-                            (unsigned long long)follower->durable_index);
+            const bool is_peer = i != leader && s->options.ids[i] == peer.id;
+            const bool is_updated = (updated_peers >> i & 1) != 0;
+            if (is_peer && is_updated && s->hosts[i].term == h->term) {
+                check_match(s, leader, i, peer.match);
             }
         }
     }

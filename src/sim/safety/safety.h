@@ -65,7 +65,7 @@ struct safety_options {
     /* Optional callback that runs after a host sends a vote or acknowledgment, which is a good time
      * to inject a fault. The callback must schedule the fault rather than inject it directly. */
     void (*promised)(void *ctx, uint32_t host);
-    void *ctx;
+    void *promised_ctx;
     /* Similar callback for each step of taking, sending or installing a snapshot. */
     void (*in_transfer)(void *ctx, uint32_t host);
     void *in_transfer_ctx;
