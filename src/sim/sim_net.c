@@ -15,24 +15,24 @@ struct packet {
     uint32_t link;
     uint32_t next; /* next in the link queue or free list */
     struct slice frame;
-    /* Hash of the sender's incarnation or, in an exit proof, the secret itself. */
-    uint8_t incarnation[SIM_HASH_BYTES];
-    uint64_t until_us; /* exit proof: retry deadline */
-    uint64_t disks;    /* datagram: disk_epoch() at send time */
+    uint8_t sender_hash[SIM_HASH_BYTES];   /* frame: hash of the sender's incarnation */
+    uint64_t disk_epoch;                   /* datagram: disk_epoch() at send time */
+    uint8_t secret[SIM_INCARNATION_BYTES]; /* exit proof: the revealed incarnation */
+    uint64_t until_us;                     /* exit proof: retry deadline */
 };
 
 /* The path from one host to another and the sender's connection over it. */
 struct link {
     struct sim_net_rule rule;
     bool cut;
-    bool wanted;              /* the receiver is in the sender's peer set */
-    bool up;                  /* the connection is established */
-    bool connecting;          /* an attempt to connect is scheduled */
-    uint64_t generation;      /* connection generation; invalidates stale timers */
-    uint64_t receiver;        /* generation of the process that accepted the connection */
+    bool wanted;                  /* the receiver is in the sender's peer set */
+    bool up;                      /* the connection is established */
+    bool connecting;              /* an attempt to connect is scheduled */
+    uint64_t generation;          /* connection generation; invalidates stale timers */
+    uint64_t receiver_generation; /* of the process that accepted the connection */
     uint64_t last_arrival_us; /* arrival time of the newest frame, which no later one may precede */
     uint32_t head, tail;      /* frames in order */
-    uint32_t due;             /* number of queued frames delayed by a cut link */
+    uint32_t held_count;      /* number of queued frames that are due but held by a cut */
     struct sim_net_drop drops[SIM_FRAME_COUNT]; /* at most one rule per type */
     uint32_t drops_count;
     struct sim_net_late delays[SIM_FRAME_COUNT];
@@ -47,7 +47,7 @@ struct net_host {
     bool up;
     uint64_t generation;          /* incremented when a process starts or exits */
     uint8_t hash[SIM_HASH_BYTES]; /* incarnation of the current process */
-    uint64_t disk;                /* incremented on each wipe */
+    uint64_t wipes;               /* number of times that its disk was wiped */
 };
 
 struct sim_net {
@@ -77,6 +77,11 @@ static uint32_t link_from(uint32_t link)
 static uint32_t link_to(uint32_t link)
 {
     return link % SIM_NET_HOSTS_MAX;
+}
+
+static uint32_t reverse_link(uint32_t link)
+{
+    return link_index(link_to(link), link_from(link));
 }
 
 /* Packs the link index and connection generation into a timer argument. */
@@ -129,8 +134,8 @@ static bool apply_drop_rules(struct sim_net *net, struct link *l, enum sim_frame
 {
     for (uint32_t i = 0; i < l->drops_count; i++) {
         struct sim_net_drop *drop = &l->drops[i];
-        if ((drop->types >> type & 1) == 0 || drop->count == 0 ||
-            !rng_chance(&net->rng, drop->probability)) {
+        const bool applies = (drop->types >> type & 1) != 0 && drop->count > 0;
+        if (!applies || !rng_chance(&net->rng, drop->probability)) {
             continue;
         }
         if (drop->count != UINT64_MAX) {
@@ -197,7 +202,7 @@ static void deliver(struct sim_net *net, uint32_t i, bool accepted)
     struct net_host *to = &net->hosts[link_to(packet.link)];
     if (accepted && to->up) {
         net->stats.delivered++;
-        to->callbacks.frame(to->callbacks.ctx, link_from(packet.link), packet.incarnation,
+        to->callbacks.frame(to->callbacks.ctx, link_from(packet.link), packet.sender_hash,
                             packet.frame);
     } else {
         net->stats.lost++;
@@ -208,7 +213,7 @@ static void deliver(struct sim_net *net, uint32_t i, bool accepted)
 /* Returns a counter that increases when either endpoint's disk is wiped. */
 static uint64_t disk_epoch(const struct sim_net *net, uint32_t link)
 {
-    return net->hosts[link_from(link)].disk + net->hosts[link_to(link)].disk;
+    return net->hosts[link_from(link)].wipes + net->hosts[link_to(link)].wipes;
 }
 
 static void on_datagram(void *ctx, uint64_t arg)
@@ -216,8 +221,8 @@ static void on_datagram(void *ctx, uint64_t arg)
     struct sim_net *net = ctx;
     uint32_t i = (uint32_t)arg;
     const struct packet *packet = &net->packets[i];
-    deliver(net, i,
-            !net->links[packet->link].cut && packet->disks == disk_epoch(net, packet->link));
+    const bool has_same_disks = packet->disk_epoch == disk_epoch(net, packet->link);
+    deliver(net, i, has_same_disks && !net->links[packet->link].cut);
 }
 
 /* ---- connections ---------------------------------------------------------------------------- */
@@ -231,7 +236,16 @@ static void drop_queue(struct sim_net *net, struct link *l)
         net->stats.lost++;
     }
     l->tail = NONE;
-    l->due = 0;
+    l->held_count = 0;
+}
+
+/* Drops the queued frames and invalidates all timers of the connection, including an attempt to
+ * connect. */
+static void abandon_connection(struct sim_net *net, struct link *l)
+{
+    drop_queue(net, l);
+    l->generation++;
+    l->connecting = false;
 }
 
 static void deliver_next(struct sim_net *net, struct link *l)
@@ -243,7 +257,7 @@ static void deliver_next(struct sim_net *net, struct link *l)
         l->tail = NONE;
     }
     const struct net_host *to = &net->hosts[link_to(net->packets[i].link)];
-    const bool is_same_receiver = l->receiver == to->generation;
+    const bool is_same_receiver = l->receiver_generation == to->generation;
     deliver(net, i, is_same_receiver);
 }
 
@@ -256,7 +270,7 @@ static void on_arrival(void *ctx, uint64_t arg)
         return;
     }
     if (l->cut) {
-        l->due++;
+        l->held_count++;
         return;
     }
     deliver_next(net, l);
@@ -265,7 +279,7 @@ static void on_arrival(void *ctx, uint64_t arg)
 /* Returns true if neither direction is cut. */
 static bool is_path_open(const struct sim_net *net, uint32_t link)
 {
-    return !net->links[link].cut && !net->links[link_index(link_to(link), link_from(link))].cut;
+    return !net->links[link].cut && !net->links[reverse_link(link)].cut;
 }
 
 static enum err admit(struct net_host *host, uint32_t peer, bool is_new)
@@ -276,6 +290,11 @@ static enum err admit(struct net_host *host, uint32_t peer, bool is_new)
     return host->callbacks.admit(host->callbacks.ctx, peer, is_new);
 }
 
+static bool is_rejection(enum err verdict)
+{
+    return verdict != ERR_OK && verdict != ERR_UNREACHABLE;
+}
+
 /* Authorizes both endpoints. A rejection by the listener is reported to the dialer. */
 static bool perform_handshake(struct sim_net *net, uint32_t link)
 {
@@ -283,8 +302,7 @@ static bool perform_handshake(struct sim_net *net, uint32_t link)
     struct net_host *to = &net->hosts[link_to(link)];
     enum err verdict = admit(to, link_from(link), true);
     if (verdict != ERR_OK) {
-        bool notify = verdict != ERR_UNREACHABLE && from->callbacks.rejected != NULL;
-        if (notify) {
+        if (is_rejection(verdict) && from->callbacks.rejected != NULL) {
             from->callbacks.rejected(from->callbacks.ctx, link_to(link), verdict);
         }
         return false;
@@ -313,7 +331,7 @@ static void on_connect(void *ctx, uint64_t arg)
         return;
     }
     l->up = true;
-    l->receiver = to->generation;
+    l->receiver_generation = to->generation;
     net->stats.connects++;
     from->callbacks.up(from->callbacks.ctx, link_to(link));
 }
@@ -331,19 +349,17 @@ static void schedule_connect(struct sim_net *net, uint32_t link, uint64_t delay_
 static uint64_t sample_connect_time(struct sim_net *net, uint32_t link)
 {
     const uint64_t outbound_us = sample_latency(net, &net->links[link].rule);
-    return outbound_us +
-           sample_latency(net, &net->links[link_index(link_to(link), link_from(link))].rule);
+    return outbound_us + sample_latency(net, &net->links[reverse_link(link)].rule);
 }
 
-/* Closes the connection, drops queued frames and notifies the sender. */
+/* Closes the connection and drops queued frames. A sender that still wants the connection is
+ * notified, and reconnects. */
 static void close_connection(struct sim_net *net, uint32_t link)
 {
     struct link *l = &net->links[link];
     bool was_up = l->up;
-    drop_queue(net, l);
-    l->generation++;
+    abandon_connection(net, l);
     l->up = false;
-    l->connecting = false;
     struct net_host *from = &net->hosts[link_from(link)];
     if (!from->up || !l->wanted) {
         return;
@@ -372,8 +388,8 @@ static void on_connection_timeout(void *ctx, uint64_t arg)
         return;
     }
     struct link *l = &net->links[link];
-    bool same_receiver =
-        net->hosts[link_to(link)].up && l->receiver == net->hosts[link_to(link)].generation;
+    bool same_receiver = net->hosts[link_to(link)].up &&
+                         l->receiver_generation == net->hosts[link_to(link)].generation;
     if (!same_receiver || !is_path_open(net, link)) {
         close_connection(net, link);
     }
@@ -440,7 +456,31 @@ void sim_net_process_up(struct sim_net *net, uint32_t host, const uint8_t hash[S
 
 void sim_net_new_disk(struct sim_net *net, uint32_t host)
 {
-    net->hosts[host].disk++;
+    net->hosts[host].wipes++;
+}
+
+/* Ends the connections in both directions after the sender of `link` has exited. */
+static void disconnect_exited(struct sim_net *net, uint32_t link, bool silent)
+{
+    struct link *outgoing = &net->links[link];
+    /* Frames already sent, and a reset, still arrive unless the host crashed or the path is cut. */
+    const bool reaches_peer = !silent && !outgoing->cut;
+    outgoing->wanted = false;
+    outgoing->up = false;
+    outgoing->connecting = false;
+    if (!reaches_peer) {
+        abandon_connection(net, outgoing);
+    }
+    const uint32_t back = reverse_link(link);
+    if (!net->links[back].up) {
+        return;
+    }
+    if (reaches_peer) {
+        world_after(net->world, sample_latency(net, &outgoing->rule), on_reset, net,
+                    link_arg(net, back));
+    } else {
+        schedule_timeout(net, back);
+    }
 }
 
 void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent)
@@ -450,27 +490,7 @@ void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent)
     h->up = false;
     h->generation++;
     for (uint32_t peer = 0; peer < net->options.hosts; peer++) {
-        /* Frames already sent still arrive unless the host crashed or the path is cut. */
-        struct link *outgoing = &net->links[link_index(host, peer)];
-        outgoing->wanted = false;
-        outgoing->up = false;
-        outgoing->connecting = false;
-        if (silent || outgoing->cut) {
-            drop_queue(net, outgoing);
-            outgoing->generation++;
-        }
-        /* The peer learns of the exit from a reset. If none can reach it, its connection times
-         * out. */
-        uint32_t back = link_index(peer, host);
-        if (!net->links[back].up) {
-            continue;
-        }
-        if (silent || outgoing->cut) {
-            schedule_timeout(net, back);
-        } else {
-            world_after(net->world, sample_latency(net, &outgoing->rule), on_reset, net,
-                        link_arg(net, back));
-        }
+        disconnect_exited(net, link_index(host, peer), silent);
     }
 }
 
@@ -483,7 +503,7 @@ static void recheck_inbound(struct sim_net *net, uint32_t host)
             continue;
         }
         enum err verdict = admit(&net->hosts[host], peer, false);
-        if (verdict != ERR_OK && verdict != ERR_UNREACHABLE) {
+        if (is_rejection(verdict)) {
             world_after(net->world, 0, on_rejection, net, link_arg(net, link));
         }
     }
@@ -502,9 +522,7 @@ void sim_net_set_peers(struct sim_net *net, uint32_t host, uint32_t peers)
         l->wanted = wanted;
         if (wanted) {
             /* The queue serves one connection, so frames still in flight on the previous one are lost. */
-            drop_queue(net, l);
-            l->generation++;
-            l->connecting = false;
+            abandon_connection(net, l);
             schedule_connect(net, link, sample_connect_time(net, link));
         } else {
             l->up = false;
@@ -527,8 +545,8 @@ static void send_datagram(struct sim_net *net, uint32_t link, enum sim_frame typ
         uint32_t i = packet_new(net, link);
         struct packet *packet = &net->packets[i];
         packet->frame = slice_ref(frame);
-        packet->disks = disk_epoch(net, link);
-        memcpy(packet->incarnation, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+        packet->disk_epoch = disk_epoch(net, link);
+        memcpy(packet->sender_hash, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
         world_after(net->world, sample_frame_latency(net, l, type), on_datagram, net, i);
     }
 }
@@ -544,7 +562,7 @@ static void send_in_order(struct sim_net *net, uint32_t link, enum sim_frame typ
     uint32_t i = packet_new(net, link);
     struct packet *packet = &net->packets[i];
     packet->frame = slice_ref(frame);
-    memcpy(packet->incarnation, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+    memcpy(packet->sender_hash, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
     if (l->tail == NONE) {
         l->head = i;
     } else {
@@ -592,9 +610,8 @@ static void on_exit_proof(void *ctx, uint64_t arg)
     uint32_t i = (uint32_t)arg;
     struct packet packet = net->packets[i];
     struct net_host *to = &net->hosts[link_to(packet.link)];
-    bool taken =
-        to->up && is_path_open(net, packet.link) &&
-        to->callbacks.exit_proof(to->callbacks.ctx, link_from(packet.link), packet.incarnation);
+    bool taken = to->up && is_path_open(net, packet.link) &&
+                 to->callbacks.exit_proof(to->callbacks.ctx, link_from(packet.link), packet.secret);
     uint64_t retry_us = sim_span_sample(net->options.reconnect_delay, &net->rng);
     if (!taken && world_now_us(net->world) + retry_us <= packet.until_us) {
         world_after(net->world, retry_us, on_exit_proof, net, i);
@@ -610,7 +627,7 @@ void sim_net_send_exit_proof(struct sim_net *net, uint32_t from, uint32_t to,
     uint32_t i = packet_new(net, link);
     struct packet *packet = &net->packets[i];
     packet->until_us = world_now_us(net->world) + keep_us;
-    memcpy(packet->incarnation, revealed, SIM_INCARNATION_BYTES);
+    memcpy(packet->secret, revealed, SIM_INCARNATION_BYTES);
     world_after(net->world, sample_latency(net, &net->links[link].rule), on_exit_proof, net, i);
 }
 
@@ -630,8 +647,8 @@ void sim_net_cut(struct sim_net *net, uint32_t from, uint32_t to, bool cut)
         return;
     }
     /* Release the frames held by the cut, ahead of any sent later. */
-    uint32_t waiting = l->due;
-    l->due = 0;
+    uint32_t waiting = l->held_count;
+    l->held_count = 0;
     for (uint32_t i = 0; i < waiting; i++) {
         world_after(net->world, 0, on_arrival, net, link_arg(net, link));
     }

@@ -96,28 +96,27 @@ static bool count_down_to_failure(struct sim_fs *fs, enum sim_fs_kind kind)
     return fs->fail_nth == 0;
 }
 
-bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly)
+struct operation_fault sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind)
 {
-    *err = ERR_OK;
-    *partly = false;
+    struct operation_fault fault = {.err = ERR_OK};
     if (fs->faults_suspended) {
-        return true;
+        return fault;
     }
     if (fs->operations >= fs->stop_at) {
-        *err = ERR_IO;
-        *partly = fs->operations == fs->stop_at; /* Later operations do not even begin. */
+        fault.err = ERR_IO;
+        fault.is_partial = fs->operations == fs->stop_at; /* Later operations do not even begin. */
     } else if (kind == SIM_FS_READ && fs->unreadable) {
-        *err = ERR_IO;
+        fault.err = ERR_IO;
         fs->fault_stats.failed++;
     } else if (count_down_to_failure(fs, kind)) {
-        *err = fs->fail_err;
-        *partly = true;
+        fault.err = fs->fail_err;
+        fault.is_partial = true;
         fs->fault_stats.failed++;
     }
     if (kind != SIM_FS_READ) {
         fs->operations++;
     }
-    return *err == ERR_OK;
+    return fault;
 }
 
 bool sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)

@@ -97,9 +97,13 @@ extern const struct fs_vtable sim_fs_vtable;
 
 /* ---- faults --------------------------------------------------------------------------------- */
 
-/* Counts an operation and applies injected faults. On failure, sets *err and returns false. Also
- * sets *partly if the failed operation takes partial effect. */
-bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly);
+struct operation_fault {
+    enum err err;    /* ERR_OK if the operation may proceed */
+    bool is_partial; /* the failed operation takes partial effect */
+};
+
+/* Counts an operation and returns the fault that is injected into it. */
+struct operation_fault sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind);
 
 /* ---- file contents --------------------------------------------------------------------------- */
 

@@ -6,18 +6,26 @@
 #include "base/assert.h"
 #include "sim/fs/internal.h"
 
-static enum err begin_dir_operation(struct sim_fs *fs)
-{
-    enum err err;
-    bool partly;
-    sim_fs_begin_operation(fs, SIM_FS_NAMES, &err, &partly);
-    return err;
-}
-
 /* Returns false if the file was opened before the last crash. */
 static bool is_usable(const struct fs_file *file)
 {
     return file->epoch == file->fs->epoch;
+}
+
+static enum err create_file(struct sim_fs *fs, const char *name)
+{
+    if (!sim_fs_dir_exists(fs, name)) {
+        return ERR_NOT_FOUND;
+    }
+    enum err err = sim_fs_begin_operation(fs, SIM_FS_NAMES).err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    struct inode *inode = NEW(struct inode);
+    sim_fs_name_add_take(fs, name, sim_fs_inode_ref(inode));
+    sim_fs_change_add(
+        fs, (struct fs_change){.kind = CHANGE_CREATE, .inode = inode, .from = alloc_string(name)});
+    return ERR_OK;
 }
 
 static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_file **out)
@@ -28,18 +36,10 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
         return ERR_EXISTS;
     }
     if (found == NULL) {
-        if ((flags & FS_CREATE) == 0 || !sim_fs_dir_exists(fs, name)) {
-            return ERR_NOT_FOUND;
-        }
-        enum err err = begin_dir_operation(fs);
+        enum err err = (flags & FS_CREATE) != 0 ? create_file(fs, name) : ERR_NOT_FOUND;
         if (err != ERR_OK) {
             return err;
         }
-        struct inode *inode = NEW(struct inode);
-        sim_fs_name_add_take(fs, name, sim_fs_inode_ref(inode));
-        sim_fs_change_add(
-            fs,
-            (struct fs_change){.kind = CHANGE_CREATE, .inode = inode, .from = alloc_string(name)});
         found = sim_fs_name_find(fs, name);
     }
     if (found->inode == NULL) {
@@ -67,10 +67,9 @@ static void fs_close(struct fs_file *file)
 
 static enum err fs_read(struct fs_file *file, uint64_t offset, void *out, size_t size, size_t *got)
 {
-    enum err err = ERR_IO;
-    bool partly;
     *got = 0;
-    if (!is_usable(file) || !sim_fs_begin_operation(file->fs, SIM_FS_READ, &err, &partly)) {
+    enum err err = is_usable(file) ? sim_fs_begin_operation(file->fs, SIM_FS_READ).err : ERR_IO;
+    if (err != ERR_OK) {
         return err;
     }
     uint64_t end = file->inode->size;
@@ -95,21 +94,21 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
     struct inode *inode = file->inode;
     uint64_t end = offset + size;
     uint64_t new_size = inode->size > end ? inode->size : end;
-    struct fs_change content = {.kind = CHANGE_WRITE,
-                                .inode = inode,
-                                .offset = offset,
-                                .length = size,
-                                .old_size = inode->size,
-                                .new_size = new_size};
+    struct fs_change change = {.kind = CHANGE_WRITE,
+                               .inode = inode,
+                               .offset = offset,
+                               .length = size,
+                               .old_size = inode->size,
+                               .new_size = new_size};
     /* Zeros over a hole change no bytes, so the undo record needs no copy of them. */
     bool differs = !sim_fs_all_zero(data, size) || !sim_fs_inode_is_hole(inode, offset, size);
     if (differs) {
-        content.data = alloc_bytes(size);
-        sim_fs_inode_get(inode, offset, content.data, size);
+        change.data = alloc_bytes(size);
+        sim_fs_inode_get(inode, offset, change.data, size);
         sim_fs_inode_put(inode, offset, data, size);
     }
     if (differs || new_size > inode->size) {
-        sim_fs_change_add(file->fs, content);
+        sim_fs_change_add(file->fs, change);
         inode->size = new_size;
     }
 }
@@ -120,14 +119,13 @@ static enum err write_with_faults(struct fs_file *file, uint64_t offset, struct 
     if (!is_usable(file)) {
         return ERR_IO;
     }
-    enum err err;
-    bool partly;
-    if (!sim_fs_begin_operation(fs, SIM_FS_WRITE, &err, &partly)) {
-        const uint64_t written = partly ? rng_range(&fs->rng, 0, data.size + 1) : 0;
+    const struct operation_fault fault = sim_fs_begin_operation(fs, SIM_FS_WRITE);
+    if (fault.err != ERR_OK) {
+        const uint64_t written = fault.is_partial ? rng_range(&fs->rng, 0, data.size + 1) : 0;
         if (written > 0 && has_capacity(file, offset + written)) {
             write_bytes(file, offset, data.data, written);
         }
-        return err;
+        return fault.err;
     }
     if (!has_capacity(file, offset + data.size)) {
         fs->fault_stats.no_space++;
@@ -144,14 +142,14 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
 {
     ASSERT(file->writable);
     /* Do not copy a single chunk: each new node zero-fills megabytes of log segments that way. */
-    struct buffer joined = {0};
-    if (chunks_count > 1) {
-        for (size_t i = 0; i < chunks_count; i++) {
-            buffer_add_bytes(&joined, chunks[i]);
-        }
+    if (chunks_count == 1) {
+        return write_with_faults(file, offset, chunks[0]);
     }
-    struct bytes all = chunks_count == 1 ? chunks[0] : buffer_bytes(&joined);
-    enum err err = write_with_faults(file, offset, all);
+    struct buffer joined = {0};
+    for (size_t i = 0; i < chunks_count; i++) {
+        buffer_add_bytes(&joined, chunks[i]);
+    }
+    enum err err = write_with_faults(file, offset, buffer_bytes(&joined));
     buffer_close(&joined);
     return err;
 }
@@ -160,12 +158,10 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
 static enum err fs_sync(struct fs_file *file)
 {
     struct sim_fs *fs = file->fs;
-    enum err err = ERR_IO;
-    bool partly;
     if (!is_usable(file)) {
-        return err;
+        return ERR_IO;
     }
-    sim_fs_begin_operation(fs, SIM_FS_SYNC, &err, &partly);
+    const enum err err = sim_fs_begin_operation(fs, SIM_FS_SYNC).err;
     struct fs_change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
@@ -187,10 +183,9 @@ static enum err fs_sync(struct fs_file *file)
 static enum err resize(struct fs_file *file, uint64_t size, bool may_shrink)
 {
     struct inode *inode = file->inode;
-    enum err err = ERR_IO;
-    bool partly;
     ASSERT(file->writable);
-    if (!is_usable(file) || !sim_fs_begin_operation(file->fs, SIM_FS_ALLOCATE, &err, &partly)) {
+    enum err err = is_usable(file) ? sim_fs_begin_operation(file->fs, SIM_FS_ALLOCATE).err : ERR_IO;
+    if (err != ERR_OK) {
         return err;
     }
     if (size == inode->size || (size < inode->size && !may_shrink)) {
@@ -200,18 +195,18 @@ static enum err resize(struct fs_file *file, uint64_t size, bool may_shrink)
         file->fs->fault_stats.no_space++;
         return ERR_NO_SPACE;
     }
-    struct fs_change content = {.kind = CHANGE_SIZE,
-                                .inode = inode,
-                                .offset = size,
-                                .old_size = inode->size,
-                                .new_size = size};
+    struct fs_change change = {.kind = CHANGE_SIZE,
+                               .inode = inode,
+                               .offset = size,
+                               .old_size = inode->size,
+                               .new_size = size};
     if (size < inode->size && !sim_fs_inode_is_hole(inode, size, inode->size - size)) {
-        content.length = inode->size - size;
-        content.data = alloc_zeroed(1, content.length);
+        change.length = inode->size - size;
+        change.data = alloc_zeroed(1, change.length);
     }
     /* Bytes past the end of a file must be zero. The exchange zeroes those that are cut off, and
      * saves them in the undo record. */
-    sim_fs_change_exchange(sim_fs_change_add(file->fs, content), 0, content.length);
+    sim_fs_change_exchange(sim_fs_change_add(file->fs, change), 0, change.length);
     inode->size = size;
     return ERR_OK;
 }
@@ -250,27 +245,27 @@ static enum err fs_rename(void *ctx, const char *from, const char *to)
     ASSERT(sim_fs_dir_length(from) == sim_fs_dir_length(to) &&
            memcmp(from, to, sim_fs_dir_length(from)) == 0);
     ASSERT(strcmp(from, to) != 0);
-    enum err err = begin_dir_operation(fs);
+    enum err err = sim_fs_begin_operation(fs, SIM_FS_NAMES).err;
     if (err != ERR_OK) {
         return err;
     }
     if (sim_fs_name_find(fs, from) == NULL) {
         return ERR_NOT_FOUND;
     }
-    struct fs_change content = {
+    struct fs_change change = {
         .kind = CHANGE_RENAME, .from = alloc_string(from), .to = alloc_string(to)};
     if (sim_fs_name_find(fs, to) != NULL) {
-        content.displaced = sim_fs_name_take(fs, to);
+        change.displaced = sim_fs_name_take(fs, to);
     }
     sim_fs_name_add_take(fs, to, sim_fs_name_take(fs, from));
-    sim_fs_change_add(fs, content);
+    sim_fs_change_add(fs, change);
     return ERR_OK;
 }
 
 static enum err fs_remove(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum err err = begin_dir_operation(fs);
+    enum err err = sim_fs_begin_operation(fs, SIM_FS_NAMES).err;
     if (err != ERR_OK) {
         return err;
     }
@@ -279,9 +274,9 @@ static enum err fs_remove(void *ctx, const char *name)
         return ERR_NOT_FOUND;
     }
     ASSERT(found->inode != NULL);
-    struct fs_change content = {
+    struct fs_change change = {
         .kind = CHANGE_REMOVE, .inode = found->inode, .from = alloc_string(name)};
-    sim_fs_change_add(fs, content);
+    sim_fs_change_add(fs, change);
     sim_fs_inode_unref(sim_fs_name_take(fs, name));
     return ERR_OK;
 }
@@ -290,7 +285,7 @@ static enum err fs_make_dir(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
     ASSERT(sim_fs_dir_length(name) == 0);
-    enum err err = begin_dir_operation(fs);
+    enum err err = sim_fs_begin_operation(fs, SIM_FS_NAMES).err;
     if (err != ERR_OK) {
         return err;
     }
@@ -306,9 +301,8 @@ static enum err fs_make_dir(void *ctx, const char *name)
 static enum err fs_sync_dir(void *ctx, const char *dir)
 {
     struct sim_fs *fs = ctx;
-    enum err err;
-    bool partly;
-    if (!sim_fs_begin_operation(fs, SIM_FS_SYNC_DIR, &err, &partly)) {
+    enum err err = sim_fs_begin_operation(fs, SIM_FS_SYNC_DIR).err;
+    if (err != ERR_OK) {
         return err;
     }
     struct fs_change *c, *next;

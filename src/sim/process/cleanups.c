@@ -3,6 +3,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
@@ -11,6 +12,9 @@
 #include "sim/sim_programs.h"
 
 enum { POLL_US = 1000 };
+/* Special times for schedule(). */
+enum { AT_ONCE = 0 };
+#define NEVER UINT64_MAX
 
 /* A registered command. port/process.h has the rules for ordering and retries. Times are on the
  * host's clock. */
@@ -27,12 +31,14 @@ struct sim_cleanup {
         RUNNING,  /* an attempt is in progress */
         FINISHED, /* no attempt follows; the next step reports the outcome */
     } state;
-    uint64_t deadline_us; /* retries end spec.timeout_us after this time */
-    uint64_t step_us;     /* time of the next step, or UINT64_MAX */
-    uint32_t attempts;    /* number of attempts that have ended */
-    uint64_t run;         /* current attempt, in sim_programs */
-    int status;           /* outcome of the current or last attempt */
-    bool lease_failed; /* this or another command of the lease, which spec.secret names, failed */
+    /* An armed command becomes due at this time, and retries end spec.timeout_us after it. The
+     * first attempt of a leader-only command resets it. */
+    uint64_t deadline_us;
+    uint64_t step_us;  /* time of the next step, or NEVER */
+    uint32_t attempts; /* number of attempts that have ended */
+    uint64_t run;      /* current attempt, in sim_programs */
+    int status;        /* outcome of the current or last attempt */
+    bool lease_failed; /* this or another command of the same lease failed */
     LIST_ENTRY(sim_cleanup) link;
 };
 
@@ -50,15 +56,26 @@ static uint64_t now_us(const struct sim_cleanup *c)
     return sim_clock_now_us(&c->process->clock);
 }
 
-/* Sets the time of the next step; 0 means as soon as possible. The step runs a microsecond later,
- * after the other events of that instant. Earlier timers still fire, but find nothing due. */
+/* Returns false once the node that registered the command has exited. */
+static bool has_owner(const struct sim_cleanup *c)
+{
+    return c->owner.ctx != NULL;
+}
+
+static uint64_t innermost_scope(const struct sim_cleanup *c)
+{
+    return c->scopes.ids[0];
+}
+
+/* Sets the time of the next step. The step runs a microsecond later, after the other events of that
+ * instant. Earlier timers still fire, but find nothing due. */
 static void schedule(struct sim_cleanup *c, uint64_t step_us)
 {
     struct sim_process *p = c->process;
     c->step_us = step_us;
-    uint64_t at_us = sim_clock_true_us(&p->clock, step_us), true_us = world_now_us(p->world);
-    if (at_us != UINT64_MAX) {
-        world_at(p->world, max_u64(at_us, true_us) + 1, on_timer, p, 0);
+    const uint64_t at_us = sim_clock_true_us(&p->clock, step_us);
+    if (at_us != NEVER) {
+        world_at(p->world, max_u64(at_us, world_now_us(p->world)) + 1, on_timer, p, 0);
     }
 }
 
@@ -70,8 +87,9 @@ static bool must_precede(const struct sim_cleanup *other, const struct sim_clean
         return false;
     }
     for (uint32_t i = 0; i < other->scopes.count; i++) {
-        if (other->scopes.ids[i] == c->scopes.ids[0]) {
-            return i > 0 || other->spec.position > c->spec.position;
+        if (other->scopes.ids[i] == innermost_scope(c)) {
+            const bool is_nested = i > 0;
+            return is_nested || other->spec.position > c->spec.position;
         }
     }
     return false;
@@ -85,7 +103,7 @@ static bool is_blocked(const struct sim_cleanup *c)
             return true;
         }
     }
-    return c->owner.ctx != NULL && c->owner.has_processes(c->owner.ctx, c->scopes.ids[0]);
+    return has_owner(c) && c->owner.has_processes(c->owner.ctx, innermost_scope(c));
 }
 
 /* Schedules the end of the current attempt for the time at which the program exits or is killed. On
@@ -94,7 +112,7 @@ static void schedule_exit(void *ctx, const struct sim_program *program)
 {
     struct sim_cleanup *c = ctx;
     uint64_t exit_us =
-        program->forever ? UINT64_MAX : now_us(c) + sim_span_sample(program->run, &c->process->rng);
+        program->forever ? NEVER : now_us(c) + sim_span_sample(program->run, &c->process->rng);
     c->status = exit_us <= c->step_us ? program->code : -SIGKILL;
     schedule(c, min_u64(exit_us, c->step_us));
 }
@@ -146,6 +164,7 @@ void sim_cleanups_record_failed(struct sim_process *p, uint64_t incarnation,
     }
 }
 
+/* Records a failure under the label of the command. A success removes an earlier failure. */
 static void record_outcome(const struct sim_cleanup *c)
 {
     struct sim_failed_cleanup *earlier = find_failure(c->process, c->incarnation, c->spec.label);
@@ -158,24 +177,36 @@ static void record_outcome(const struct sim_cleanup *c)
     }
 }
 
+static void report_failed_attempt(const struct sim_cleanup *c)
+{
+    const bool was_killed = c->status < 0;
+    char line[32];
+    snprintf(line, sizeof line, "exit status %d\n", c->status);
+    c->owner.on_failure(c->owner.ctx, was_killed ? "timed out\n" : line);
+}
+
 static void end_attempt(struct sim_cleanup *c)
 {
     sim_process_end_run(c->process, c->run, c->status);
-    if (c->status != 0 && c->owner.ctx != NULL) {
-        char line[32];
-        snprintf(line, sizeof line, "exit status %d\n", c->status);
-        c->owner.on_failure(c->owner.ctx, c->status < 0 ? "timed out\n" : line);
+    if (c->status != 0 && has_owner(c)) {
+        report_failed_attempt(c);
     }
     c->attempts++;
     uint64_t retry_us = now_us(c) + process_cleanup_retry_us(c->attempts);
-    if (c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us) {
+    const uint64_t retries_end_us = c->deadline_us + c->spec.timeout_us;
+    if (c->status != 0 && retry_us < retries_end_us) {
         c->state = DUE;
         schedule(c, retry_us);
         return;
     }
     record_outcome(c);
     c->state = FINISHED;
-    schedule(c, 0);
+    schedule(c, AT_ONCE);
+}
+
+static bool has_same_lease(const struct sim_cleanup *a, const struct sim_cleanup *b)
+{
+    return memcmp(a->spec.secret, b->spec.secret, sizeof a->spec.secret) == 0;
 }
 
 /* Frees an orphaned command. The last command of a lease reports to the guardian whether all of
@@ -185,7 +216,7 @@ static void reap_orphan(struct sim_cleanup *c)
     bool is_last = true;
     struct sim_cleanup *other;
     LIST_FOREACH (other, &c->process->cleanups, link) {
-        if (other != c && memcmp(other->spec.secret, c->spec.secret, sizeof c->spec.secret) == 0) {
+        if (other != c && has_same_lease(other, c)) {
             other->lease_failed |= c->lease_failed;
             is_last = false;
         }
@@ -200,7 +231,7 @@ static void reap_orphan(struct sim_cleanup *c)
 /* May free c. */
 static void step(struct sim_cleanup *c)
 {
-    c->step_us = UINT64_MAX;
+    c->step_us = NEVER;
     switch (c->state) {
     case ARMED:
         sim_cleanup_trigger(c);
@@ -217,7 +248,7 @@ static void step(struct sim_cleanup *c)
         break;
     case FINISHED:
         c->lease_failed |= c->status != 0;
-        if (c->owner.ctx != NULL) {
+        if (has_owner(c)) {
             c->owner.on_exit(c->owner.ctx, c->status != 0);
         } else {
             reap_orphan(c);
@@ -272,7 +303,7 @@ void sim_cleanup_trigger(struct sim_cleanup *c)
 {
     if (c->state == ARMED) {
         c->state = DUE;
-        schedule(c, 0);
+        schedule(c, AT_ONCE);
     }
 }
 
@@ -281,7 +312,7 @@ void sim_cleanup_orphan(struct sim_cleanup *c)
     c->owner = (struct sim_cleanup_owner){0};
     sim_cleanup_trigger(c);
     if (c->state == FINISHED) { /* The node will no longer free it, so reap_orphan() must. */
-        schedule(c, 0);
+        schedule(c, AT_ONCE);
     }
 }
 

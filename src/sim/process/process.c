@@ -80,7 +80,6 @@ static struct node_options make_node_options(struct sim_process *p)
 {
     struct node_options options = p->options.node;
     options.id = p->options.ids[p->options.host];
-    memcpy(p->key, &options.id, sizeof options.id); /* any unique value works as a key */
     options.key = p->options.keys ? p->key : NULL;
     for (uint32_t i = 0; i < options.members.count; i++) {
         struct membership_member *m = &options.members.at[i];
@@ -103,9 +102,11 @@ void sim_process_start(struct sim_process *p)
         return;
     }
     const struct node_ports ports = sim_process_ports(p);
+    const raft_id id = p->options.ids[p->options.host];
+    memcpy(p->key, &id, sizeof id); /* any unique value works as a key */
     const struct node_options options = make_node_options(p);
-    bool inject_crash = p->recovery_operations > 0;
-    if (inject_crash) {
+    const bool is_crash_planned = p->recovery_operations > 0;
+    if (is_crash_planned) {
         sim_fs_stop_after(p->fs, p->recovery_operations);
     }
     struct node *n = NULL;
@@ -113,7 +114,7 @@ void sim_process_start(struct sim_process *p)
     enum err e = node_open(&options, &ports, &n, &errmsg);
     if (e != ERR_OK) {
         close_scripts(p, false);
-        if (inject_crash) { /* The disk has stopped, which stands for a power loss. */
+        if (is_crash_planned) { /* The disk has stopped, which stands for a power loss. */
             p->recovery_operations = 0;
             sim_process_terminate(p, SIM_END_HOST);
             sim_fs_heal(p->fs);
@@ -125,7 +126,7 @@ void sim_process_start(struct sim_process *p)
     if (p->scripts != NULL) {
         node_set_script_host(n, sim_scripts_host(p->scripts));
     }
-    if (inject_crash) { /* Recovery has finished before the crash point. */
+    if (is_crash_planned) { /* Recovery has finished before the crash point. */
         p->recovery_operations = 0;
         sim_fs_heal(p->fs);
     }
@@ -162,6 +163,16 @@ void sim_process_end_run(struct sim_process *p, uint64_t run, int status)
 
 /* ---- termination ----------------------------------------------------------------------------- */
 
+static void crash_disks(struct sim_process *p, enum sim_end how)
+{
+    if (how == SIM_END_HOST) {
+        sim_fs_crash_host(p->fs);
+    } else {
+        sim_fs_crash_process(p->fs);
+    }
+    sim_files_crash(p->files, how == SIM_END_HOST);
+}
+
 static void destroy_process(struct sim_process *p, enum sim_end how)
 {
     if (p->watch->exited != NULL) {
@@ -186,18 +197,14 @@ static void kill_guardian(struct sim_process *p)
 
 void sim_process_terminate(struct sim_process *p, enum sim_end how)
 {
-    if (p->node == NULL && !p->guardian && how != SIM_END_HOST) {
+    const bool has_anything_to_end = p->node != NULL || p->guardian || how == SIM_END_HOST;
+    if (!has_anything_to_end) {
         return;
     }
     world_mix(p->world, TRACE_TERMINATE | p->options.host, how);
     bool had_process = p->node != NULL;
     /* The disks crash first, so that the teardown cannot write to the files that are open. */
-    if (how == SIM_END_HOST) {
-        sim_fs_crash_host(p->fs);
-    } else {
-        sim_fs_crash_process(p->fs);
-    }
-    sim_files_crash(p->files, how == SIM_END_HOST);
+    crash_disks(p, how);
     if (had_process) {
         destroy_process(p, how);
     }
@@ -236,7 +243,7 @@ void sim_process_stop(struct sim_process *p)
     }
 }
 
-/* ---- public interface ------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
                                     const struct sim_process_options *options,
@@ -297,6 +304,8 @@ void sim_process_crash_in_recovery(struct sim_process *p, uint64_t operations)
 {
     p->recovery_operations = operations;
 }
+
+/* ---- calls into the node and its scripts ----------------------------------------------------- */
 
 bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes params,
                       node_reply_fn reply, void *ctx)
