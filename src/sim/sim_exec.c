@@ -32,15 +32,22 @@ enum child_state {
     CHILD_EXITED,  /* The child has exited or has failed to start. */
 };
 
+/* The standard output or standard error of a child. */
+struct output {
+    bool is_captured;     /* the script may read it */
+    struct slice text;    /* everything that the child has written */
+    uint64_t read_call;   /* pending read call, or 0 */
+    uint64_t read_offset; /* position in the text at which that call reads */
+};
+
 struct child {
     struct sim_exec *exec;
     uint64_t id;
     struct sim_command command;
     uint64_t start_call;
     uint64_t action;            /* see script_actions.h */
-    struct sim_program program; /* its output points into texts, until the run begins */
-    bool is_captured[PROCESS_STREAMS];
-    uint64_t token; /* leader's fencing token, or 0 */
+    struct sim_program program; /* its output points into outputs, until the run begins */
+    uint64_t token;             /* leader's fencing token, or 0 */
     /* Earlier of the two deadlines below, on the host's clock, or NEVER. */
     uint64_t deadline_us;
     uint64_t lease_until_us; /* leader lease expiry */
@@ -49,12 +56,10 @@ struct child {
     struct process_scopes scopes;
     struct sim_cleanup *cleanup; /* NULL for an ordinary process */
     bool has_started;
-    uint64_t run;                          /* in sim_programs; valid if has_started */
-    uint64_t end_us;                       /* scheduled exit in true time, or NEVER */
-    int status;                            /* scheduled or actual exit status */
-    struct slice texts[PROCESS_STREAMS];   /* complete output of each stream */
-    uint64_t read_call[PROCESS_STREAMS];   /* pending read call, or 0 */
-    uint64_t read_offset[PROCESS_STREAMS]; /* position in the text at which that call reads */
+    uint64_t run;    /* in sim_programs; valid if has_started */
+    uint64_t end_us; /* scheduled exit in true time, or NEVER */
+    int status;      /* scheduled or actual exit code, or negated signal number */
+    struct output outputs[PROCESS_STREAMS];
     STAILQ_HEAD(, waiter) waiters;
     bool released;         /* free the record after exit */
     uint64_t release_call; /* pending release call, or 0 */
@@ -122,27 +127,44 @@ static void reply_ok(struct sim_exec *exec, uint64_t call)
     send_reply_take(exec, call, ERR_OK, NULL, &(struct buffer){0});
 }
 
+static void reply_pid(struct sim_exec *exec, uint64_t call, uint64_t pid)
+{
+    struct buffer result = {0};
+    write_u64(&result, pid);
+    send_reply_take(exec, call, ERR_OK, NULL, &result);
+}
+
 /* ---- child lifecycle ------------------------------------------------------------------------- */
 
 /* Answers the pending read of a stream, if any, with data or with nil for the end of the stream.
  * Leaves it pending while more output may come. */
 static void serve_reader(struct child *c, enum process_stream stream)
 {
-    uint64_t call = c->read_call[stream], from = c->read_offset[stream];
-    size_t size = c->is_captured[stream] ? c->texts[stream].size : 0;
-    const bool must_wait = from >= size && c->is_captured[stream] && c->state != CHILD_EXITED;
+    struct output *output = &c->outputs[stream];
+    const uint64_t call = output->read_call, from = output->read_offset;
+    const size_t size = output->is_captured ? output->text.size : 0;
+    const bool must_wait = from >= size && output->is_captured && c->state != CHILD_EXITED;
     if (call == 0 || must_wait) {
         return;
     }
-    c->read_call[stream] = 0;
+    output->read_call = 0;
     struct buffer result = {0};
     if (from < size) {
         write_bin(&result,
-                  bytes_of(c->texts[stream].data + from, min_u64(size - from, PROCESS_UNREAD_MAX)));
+                  bytes_of(output->text.data + from, min_u64(size - from, PROCESS_UNREAD_MAX)));
     } else {
         write_nil(&result);
     }
     send_reply_take(c->exec, call, ERR_OK, NULL, &result);
+}
+
+/* Replaces the text of a stream and serves its reader. `text` may point into the previous text. */
+static void set_output(struct child *c, enum process_stream stream, struct bytes text)
+{
+    const struct slice copy = slice_copy(text);
+    slice_close(&c->outputs[stream].text);
+    c->outputs[stream].text = copy;
+    serve_reader(c, stream);
 }
 
 static void reply_exit_status(struct child *c, uint64_t call)
@@ -179,7 +201,7 @@ static void child_free(struct child *c)
         pop_waiter(c);
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        slice_close(&c->texts[i]);
+        slice_close(&c->outputs[i].text);
     }
     free(c);
 }
@@ -290,13 +312,8 @@ static void apply_result(void *ctx, const struct sim_program *result)
     } else if (fault.kind == CALL_FAULT_SLOW && end_us != NEVER) {
         end_us += fault.delay_us;
     }
-    for (int i = 0; i < PROCESS_STREAMS; i++) {
-        /* The result may point into the previous text. */
-        const struct slice text = slice_copy(i == PROCESS_STDOUT ? output : result->errors);
-        slice_close(&c->texts[i]);
-        c->texts[i] = text;
-        serve_reader(c, (enum process_stream)i);
-    }
+    set_output(c, PROCESS_STDOUT, output);
+    set_output(c, PROCESS_STDERR, result->errors);
     /* While a handler was running, a signal may already have scheduled an earlier exit. */
     if (end_us < c->end_us) {
         schedule_exit(c, end_us, code);
@@ -326,6 +343,7 @@ static void begin_run(struct child *c)
     arm_deadline(c);
 }
 
+/* Fails the start because the test has injected a refusal. */
 static void refuse_start(struct child *c)
 {
     struct errmsg errmsg;
@@ -365,9 +383,7 @@ static void on_spawn(void *ctx, uint64_t key)
         return;
     }
     begin_run(c);
-    struct buffer result = {0};
-    write_u64(&result, sim_programs_run(p->options.programs, c->run)->number);
-    send_reply_take(exec, c->start_call, ERR_OK, NULL, &result);
+    reply_pid(exec, c->start_call, sim_programs_run(p->options.programs, c->run)->number);
 }
 
 /* ---- cleanup commands ------------------------------------------------------------------------ */
@@ -396,12 +412,10 @@ static void on_cleanup_failure(void *ctx, const char *line)
 {
     struct child *c = ctx;
     struct buffer text = {0};
-    buffer_add_bytes(&text, slice_bytes(c->texts[PROCESS_STDOUT]));
+    buffer_add_bytes(&text, slice_bytes(c->outputs[PROCESS_STDOUT].text));
     buffer_add(&text, line, strlen(line));
-    slice_close(&c->texts[PROCESS_STDOUT]);
-    c->texts[PROCESS_STDOUT] = slice_copy(buffer_bytes(&text));
+    set_output(c, PROCESS_STDOUT, buffer_bytes(&text));
     buffer_close(&text);
-    serve_reader(c, PROCESS_STDOUT);
 }
 
 static void on_cleanup_exit(void *ctx, int status)
@@ -418,9 +432,7 @@ static void register_cleanup(struct child *c, const struct process_spec *spec)
                                             .on_exit = on_cleanup_exit};
     c->state = CHILD_CLEANUP;
     c->cleanup = sim_cleanup_new(c->exec->process, spec, &owner);
-    struct buffer pid = {0};
-    write_u64(&pid, 0);
-    send_reply_take(c->exec, c->start_call, ERR_OK, NULL, &pid);
+    reply_pid(c->exec, c->start_call, 0);
 }
 
 /* ---- port operations ------------------------------------------------------------------------- */
@@ -467,6 +479,45 @@ static bool port_has_cleanup(void *ctx, uint64_t group)
     return sim_cleanups_has_group(((const struct sim_exec *)ctx)->process, group);
 }
 
+static struct child *add_child(struct sim_exec *exec, uint64_t call, uint64_t id,
+                               const struct process_spec *spec, const struct sim_program *program)
+{
+    struct child *c = NEW(struct child);
+    *c = (struct child){.exec = exec,
+                        .id = id,
+                        .scopes = spec->scopes,
+                        .start_call = call,
+                        .program = *program,
+                        .token = spec->token,
+                        .deadline_us =
+                            process_deadline_us(spec->lease_until_us, spec->hold_until_us),
+                        .lease_until_us = spec->lease_until_us,
+                        .hold_until_us = spec->hold_until_us};
+    sim_command_init(&c->command, spec);
+    for (int i = 0; i < PROCESS_STREAMS; i++) {
+        c->outputs[i].is_captured = spec->read[i];
+    }
+    STAILQ_INIT(&c->waiters);
+    LIST_INSERT_HEAD(&exec->children, c, link);
+    return c;
+}
+
+static void schedule_spawn(struct child *c, const struct process_spec *spec)
+{
+    struct sim_exec *exec = c->exec;
+    struct sim_process *p = exec->process;
+    c->action = script_actions_begin_program(
+        p->options.actions,
+        (struct script_action_origin){.scripts = exec->host, .host = p->options.host}, spec->argv);
+    /* The test may replace the definition before the child starts, so its output is copied. */
+    c->outputs[PROCESS_STDOUT].text = slice_copy(c->program.output);
+    c->outputs[PROCESS_STDERR].text = slice_copy(c->program.errors);
+    c->program.output = slice_bytes(c->outputs[PROCESS_STDOUT].text);
+    c->program.errors = slice_bytes(c->outputs[PROCESS_STDERR].text);
+    world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
+                timer_key(c));
+}
+
 static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
 {
     struct sim_exec *exec = ctx;
@@ -485,34 +536,13 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
         reply_error(exec, call, ERR_BUSY, "too many processes are already running");
         return;
     }
-    struct child *c = NEW(struct child);
-    *c = (struct child){.exec = exec,
-                        .id = id,
-                        .scopes = spec->scopes,
-                        .start_call = call,
-                        .program = *program,
-                        .token = spec->token,
-                        .deadline_us =
-                            process_deadline_us(spec->lease_until_us, spec->hold_until_us),
-                        .lease_until_us = spec->lease_until_us,
-                        .hold_until_us = spec->hold_until_us};
-    sim_command_init(&c->command, spec);
-    memcpy(c->is_captured, spec->read, sizeof c->is_captured);
-    STAILQ_INIT(&c->waiters);
-    LIST_INSERT_HEAD(&exec->children, c, link);
-    if (spec->cleanup.timeout_us != 0) {
+    struct child *c = add_child(exec, call, id, spec, program);
+    const bool is_cleanup = spec->cleanup.timeout_us != 0;
+    if (is_cleanup) {
         register_cleanup(c, spec);
-        return;
+    } else {
+        schedule_spawn(c, spec);
     }
-    c->action = script_actions_begin_program(
-        p->options.actions, (struct script_action_origin){exec->host, p->options.host}, spec->argv);
-    /* The test may replace the definition before the child starts, so its output is copied. */
-    c->texts[PROCESS_STDOUT] = slice_copy(program->output);
-    c->texts[PROCESS_STDERR] = slice_copy(program->errors);
-    c->program.output = slice_bytes(c->texts[PROCESS_STDOUT]);
-    c->program.errors = slice_bytes(c->texts[PROCESS_STDERR]);
-    world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
-                timer_key(c));
 }
 
 static struct child *find_or_fail(struct sim_exec *exec, uint64_t call, uint64_t id)
@@ -530,11 +560,12 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
     if (c == NULL) {
         return;
     }
-    if (c->read_call[what.stream] != 0) {
-        reply_error(ctx, c->read_call[what.stream], ERR_CANCELED, "superseded by another read");
+    if (c->outputs[what.stream].read_call != 0) {
+        reply_error(ctx, c->outputs[what.stream].read_call, ERR_CANCELED,
+                    "superseded by another read");
     }
-    c->read_call[what.stream] = call;
-    c->read_offset[what.stream] = what.offset;
+    c->outputs[what.stream].read_call = call;
+    c->outputs[what.stream].read_offset = what.offset;
     serve_reader(c, what.stream);
 }
 
@@ -558,9 +589,12 @@ static void port_write(void *ctx, uint64_t call, uint64_t id, struct bytes data)
 static void port_wait(void *ctx, uint64_t call, uint64_t id)
 {
     struct child *c = find_or_fail(ctx, call, id);
-    if (c != NULL && c->state == CHILD_EXITED) {
+    if (c == NULL) {
+        return;
+    }
+    if (c->state == CHILD_EXITED) {
         reply_exit_status(c, call);
-    } else if (c != NULL) {
+    } else {
         struct waiter *w = NEW(struct waiter);
         w->call = call;
         STAILQ_INSERT_TAIL(&c->waiters, w, link);
@@ -581,20 +615,40 @@ static void port_close_output(void *ctx, uint64_t id)
     (void)ctx, (void)id;
 }
 
-static void port_signal(void *ctx, uint64_t id, int number)
+static void deliver_signal(struct child *c, int number)
 {
-    struct child *c = find_child(ctx, id);
-    if (c != NULL && c->state == CHILD_CLEANUP) {
-        sim_cleanup_trigger(c->cleanup);
-    }
-    if (c == NULL || c->state != CHILD_RUNNING) {
-        return;
-    }
     uint64_t now_us = world_now_us(get_world(c->exec));
     if (number == SIGKILL || c->program.stopping == SIM_STOP_TERMINATES) {
         schedule_exit(c, now_us, -number);
     } else if (c->program.stopping == SIM_STOP_EXITS && now_us + c->program.stop_us < c->end_us) {
         schedule_exit(c, now_us + c->program.stop_us, 0);
+    }
+}
+
+static void port_signal(void *ctx, uint64_t id, int number)
+{
+    struct child *c = find_child(ctx, id);
+    if (c == NULL) {
+        return;
+    }
+    if (c->state == CHILD_CLEANUP) {
+        sim_cleanup_trigger(c->cleanup);
+    } else if (c->state == CHILD_RUNNING) {
+        deliver_signal(c, number);
+    }
+}
+
+static void cancel_pending_calls(struct child *c)
+{
+    for (int i = 0; i < PROCESS_STREAMS; i++) {
+        if (c->outputs[i].read_call != 0) {
+            reply_error(c->exec, c->outputs[i].read_call, ERR_CANCELED, NULL);
+            c->outputs[i].read_call = 0;
+        }
+    }
+    uint64_t waiting;
+    while ((waiting = pop_waiter(c)) != 0) {
+        reply_error(c->exec, waiting, ERR_CANCELED, NULL);
     }
 }
 
@@ -608,16 +662,7 @@ static void port_release(void *ctx, uint64_t call, uint64_t id)
         }
         return;
     }
-    for (int i = 0; i < PROCESS_STREAMS; i++) {
-        if (c->read_call[i] != 0) {
-            reply_error(exec, c->read_call[i], ERR_CANCELED, NULL);
-            c->read_call[i] = 0;
-        }
-    }
-    uint64_t waiting;
-    while ((waiting = pop_waiter(c)) != 0) {
-        reply_error(exec, waiting, ERR_CANCELED, NULL);
-    }
+    cancel_pending_calls(c);
     c->released = true;
     c->release_call = call;
     if (c->state == CHILD_CLEANUP) {

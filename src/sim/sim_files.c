@@ -29,7 +29,7 @@ struct path_entry {
 };
 
 struct job {
-    struct executor_job job; /* must be first, because callbacks cast it to struct job */
+    struct executor_job base; /* must be first, because callbacks cast it to struct job */
     struct sim_files *files;
     uint64_t call;
     uint64_t action; /* see script_actions.h */
@@ -119,7 +119,7 @@ static enum err replace_file(const struct fs_port *fs, const char *name, struct 
     return e;
 }
 
-/* Appends durably to a file of `size` bytes. Performs the same steps as os/script_files.c, so that
+/* Appends durably to a file of `size` bytes. Performs the same steps as os/file_job.c, so that
  * a crash can leave the same states. */
 static enum err append_record(const struct fs_port *fs, struct fs_file *file, uint64_t size,
                               const struct job *job)
@@ -243,37 +243,51 @@ static bool has_file_as_parent(const struct sim_files *f, const char *path)
 
 /* ---- disk jobs ------------------------------------------------------------------------------- */
 
-/* A simulated host starts without directories, so a write creates the parents of the file even if
- * its path is absolute. */
-static enum err write_file(struct job *job, const char *name)
+/* Updates the entries of a written file and its parents. A simulated host starts without
+ * directories, so a write creates the parents even if the path is absolute. */
+static void record_write(const struct job *job)
 {
     struct sim_files *f = job->files;
-    const struct fs_port *fs = sim_fs_port(f->fs);
-    if (has_file_as_parent(f, job->path)) {
-        return err_format(&job->errmsg, ERR_IO, "Not a directory");
-    }
-    const bool is_append = job->operation != FILES_WRITE;
-    enum err e =
-        is_append ? append_file(fs, name, job) : replace_file(fs, name, slice_bytes(job->data));
-    if (e != ERR_OK) {
-        /* A failed append can leave a new, empty file, which needs its entries like any other. */
-        uint64_t size_bytes;
-        const bool has_left_file = is_append && get_file_size(f, job->path, &size_bytes) == ERR_OK;
-        if (!has_left_file) {
-            return e;
-        }
-    }
     for (const char *slash = next_slash(job->path); slash != NULL; slash = next_slash(slash)) {
-        touch_entry(f, bytes_of(job->path, (size_t)(slash - job->path)))->is_dir = true;
+        struct path_entry *parent =
+            touch_entry(f, bytes_of(job->path, (size_t)(slash - job->path)));
+        parent->is_dir = true;
     }
     struct path_entry *entry = touch_entry(f, bytes_of_string(job->path));
     if (job->mode != FILES_MODE_DEFAULT) {
         entry->mode = job->mode;
     }
-    return is_append ? e : fs->v->sync_dir(fs->ctx, ".");
 }
 
-static enum err stat_file(struct job *job)
+static enum err run_write(struct job *job, const char *name)
+{
+    const struct fs_port *fs = sim_fs_port(job->files->fs);
+    if (has_file_as_parent(job->files, job->path)) {
+        return err_format(&job->errmsg, ERR_IO, "Not a directory");
+    }
+    enum err e = replace_file(fs, name, slice_bytes(job->data));
+    if (e != ERR_OK) {
+        return e;
+    }
+    record_write(job);
+    return fs->v->sync_dir(fs->ctx, ".");
+}
+
+static enum err run_append(struct job *job, const char *name)
+{
+    if (has_file_as_parent(job->files, job->path)) {
+        return err_format(&job->errmsg, ERR_IO, "Not a directory");
+    }
+    enum err e = append_file(sim_fs_port(job->files->fs), name, job);
+    /* A failed append can leave a new, empty file, which needs its entries like any other. */
+    uint64_t size_bytes;
+    if (e == ERR_OK || get_file_size(job->files, job->path, &size_bytes) == ERR_OK) {
+        record_write(job);
+    }
+    return e;
+}
+
+static enum err run_stat(struct job *job)
 {
     const struct path_entry *entry = find_entry(job->files, bytes_of_string(job->path));
     if (entry == NULL) {
@@ -308,7 +322,7 @@ static const char *name_in_dir(const struct sim_files *f, const struct path_entr
     return slash != NULL ? slash + 1 : entry->path;
 }
 
-static enum err list_dir(struct job *job)
+static enum err run_list(struct job *job)
 {
     const struct sim_files *f = job->files;
     if (!is_dir(f, job->path)) {
@@ -335,29 +349,34 @@ static enum err list_dir(struct job *job)
     return e;
 }
 
-static enum err remove_file(struct job *job, const char *name)
+static enum err remove_dir(struct job *job, struct path_entry *dir)
 {
-    struct sim_files *f = job->files;
-    const struct fs_port *fs = sim_fs_port(f->fs);
-    struct path_entry *removed = find_entry(f, bytes_of_string(job->path));
-    if (removed == NULL) {
-        return ERR_NOT_FOUND;
-    }
-    if (!removed->is_dir) {
-        removed->mode = FILE_MODE; /* A later file of this name does not inherit the mode. */
-        enum err e = fs->v->remove(fs->ctx, name);
-        if (e != ERR_OK || job->operation == FILES_DISCARD) {
-            return e;
-        }
-        return fs->v->sync_dir(fs->ctx, ".");
-    }
+    const struct sim_files *f = job->files;
     for (const struct path_entry *entry = f->entries; entry != NULL; entry = entry->hh.next) {
         if (name_in_dir(f, entry, job->path) != NULL) {
             return err_format(&job->errmsg, ERR_IO, "Directory not empty");
         }
     }
-    removed->is_dir = false; /* The entry now describes a file that is not on the disk. */
+    dir->is_dir = false; /* The entry now describes a file that is not on the disk. */
     return ERR_OK;
+}
+
+static enum err run_remove(struct job *job, const char *name)
+{
+    const struct fs_port *fs = sim_fs_port(job->files->fs);
+    struct path_entry *entry = find_entry(job->files, bytes_of_string(job->path));
+    if (entry == NULL) {
+        return ERR_NOT_FOUND;
+    }
+    if (entry->is_dir) {
+        return remove_dir(job, entry);
+    }
+    entry->mode = FILE_MODE; /* A later file of this name does not inherit the mode. */
+    enum err e = fs->v->remove(fs->ctx, name);
+    if (e != ERR_OK || job->operation == FILES_DISCARD) {
+        return e;
+    }
+    return fs->v->sync_dir(fs->ctx, ".");
 }
 
 static enum err run_operation(struct job *job)
@@ -373,16 +392,17 @@ static enum err run_operation(struct job *job)
     case FILES_READ:
         return read_file(sim_fs_port(job->files->fs), name, &job->result, &job->errmsg);
     case FILES_WRITE:
+        return run_write(job, name);
     case FILES_APPEND:
     case FILES_APPEND_UNSYNCED:
-        return write_file(job, name);
+        return run_append(job, name);
     case FILES_STAT:
-        return stat_file(job);
+        return run_stat(job);
     case FILES_LIST:
-        return list_dir(job);
+        return run_list(job);
     case FILES_REMOVE:
     case FILES_DISCARD:
-        return remove_file(job, name);
+        return run_remove(job, name);
     }
     return ERR_INVALID;
 }
@@ -494,12 +514,24 @@ static void port_submit(void *ctx, uint64_t call, const struct files_request *re
 {
     struct sim_files *f = ctx;
     struct job *job = job_new(f, request);
-    job->job.run = run_job;
+    job->base.run = run_job;
     job->call = call;
     job->action = script_actions_begin_file(
         f->process->options.actions,
-        (struct script_action_origin){f->host, f->process->options.host}, request);
-    executor_submit(&f->executor.port, &job->job);
+        (struct script_action_origin){.scripts = f->host, .host = f->process->options.host},
+        request);
+    executor_submit(&f->executor.port, &job->base);
+}
+
+/* A crash rolls back a part of the running job, which must not undo what the test has done or seen.
+ * Returns true if that could happen to this job of the test. */
+static bool depends_on_running_job(const struct job *job)
+{
+    const struct job *running = (const struct job *)job->files->executor.running;
+    if (running == NULL) {
+        return false;
+    }
+    return job->operation != FILES_READ || strcmp(running->path, job->path) == 0;
 }
 
 enum err sim_files_run(struct sim_process *p, const struct files_request *request,
@@ -511,10 +543,7 @@ enum err sim_files_run(struct sim_process *p, const struct files_request *reques
     const enum err e = run_operation(job);
     job->err = e;
     sim_fs_suspend_faults(f->fs, false);
-    /* A crash rolls back a part of the running job. That must not undo what the test has done or seen. */
-    const struct job *running = (const struct job *)f->executor.running;
-    if (running != NULL &&
-        (job->operation != FILES_READ || strcmp(running->path, job->path) == 0)) {
+    if (depends_on_running_job(job)) {
         sim_fs_job_keep(f->fs);
     }
     if (e != ERR_OK) {

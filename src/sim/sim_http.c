@@ -13,7 +13,7 @@
 #include "wire/http_reply.h"
 
 /* Latency of a failed connection attempt. */
-enum { REJECTION_US_MIN = 100, REJECTION_US_MAX = 3000 };
+enum { REFUSAL_US_MIN = 100, REFUSAL_US_MAX = 3000 };
 /* Combined with the host index, distinguishes an arrival from other events in the trace hash. */
 enum { TRACE_ARRIVAL = 0x700 };
 
@@ -32,6 +32,9 @@ struct sim_http_flight {
     LIST_ENTRY(sim_http_flight) link;
 };
 
+/* What the client does next in an exchange. The steps after STEP_SEND end the exchange. */
+enum step { STEP_NONE, STEP_SEND, STEP_REFUSE, STEP_REPLY, STEP_DISCONNECT, STEP_TIMEOUT };
+
 /* A script's call, from the request until its reply or cancellation. */
 struct exchange {
     struct sim_http *http;
@@ -43,7 +46,7 @@ struct exchange {
     size_t reply_bytes_max;
     uint64_t called_us, deadline_us; /* true time */
     /* First step deferred while the process is paused. */
-    enum step { STEP_NONE, STEP_SEND, STEP_REFUSE, STEP_REPLY, STEP_BREAK, STEP_TIMEOUT } deferred;
+    enum step deferred;
     LIST_ENTRY(exchange) link;
 };
 
@@ -223,25 +226,28 @@ static void run_step(struct exchange *exchange, enum step step)
     case STEP_REPLY:
         deliver_response(exchange);
         return;
-    case STEP_BREAK:
+    case STEP_DISCONNECT:
         finish_exchange(exchange, ERR_UNREACHABLE,
                         "connection closed before the response was complete", NULL);
         return;
-    default:
+    case STEP_TIMEOUT:
         finish_exchange(exchange, ERR_TIMEOUT, "the server did not respond in time", NULL);
+        return;
+    case STEP_NONE:
+        return;
     }
 }
 
-static void run_or_defer_step(struct sim_process *p, uint64_t key, enum step what)
+static void run_or_defer_step(struct sim_process *p, uint64_t key, enum step step)
 {
     struct exchange *exchange = find_exchange(p, key);
     if (exchange == NULL) {
         return;
     }
     if (!p->paused) {
-        run_step(exchange, what);
+        run_step(exchange, step);
     } else if (exchange->deferred == STEP_NONE) {
-        exchange->deferred = what;
+        exchange->deferred = step;
     }
 }
 
@@ -259,18 +265,21 @@ static void on_reply(void *ctx, uint64_t key)
 {
     struct sim_process *p = ctx;
     const struct exchange *exchange = find_exchange(p, key);
+    if (exchange == NULL) {
+        return;
+    }
     /* If the server's handler is still running, this function is called again when it has
      * returned. */
     const struct http_waiter waiter = {.resume = on_reply, .ctx = p, .key = key};
-    if (exchange != NULL &&
-        !http_servers_await(p->options.http_servers, exchange->received, waiter)) {
+    const bool must_wait = http_servers_await(p->options.http_servers, exchange->received, waiter);
+    if (!must_wait) {
         run_or_defer_step(p, key, STEP_REPLY);
     }
 }
 
 static void on_disconnect(void *ctx, uint64_t key)
 {
-    run_or_defer_step(ctx, key, STEP_BREAK);
+    run_or_defer_step(ctx, key, STEP_DISCONNECT);
 }
 
 static void on_timeout(void *ctx, uint64_t key)
@@ -283,15 +292,14 @@ void sim_http_resume(struct sim_http *http)
     for (struct exchange *exchange = LIST_FIRST(&http->exchanges), *next; exchange != NULL;
          exchange = next) {
         next = LIST_NEXT(exchange, link);
-        if (exchange->deferred != STEP_NONE) {
-            /* Only the first step was kept, so a timeout that fired during the pause is lost. The
-             * other steps end the exchange anyway, but sending would leave it without a timer. */
-            bool late = world_now_us(get_world(http)) >= exchange->deadline_us;
-            enum step deferred =
-                exchange->deferred == STEP_SEND && late ? STEP_TIMEOUT : exchange->deferred;
-            exchange->deferred = STEP_NONE;
-            run_step(exchange, deferred);
+        enum step step = exchange->deferred;
+        exchange->deferred = STEP_NONE;
+        /* Only the first step was kept, so a timeout that fired during the pause is lost. The
+         * other steps end the exchange anyway, but sending would leave it without a timer. */
+        if (step == STEP_SEND && world_now_us(get_world(http)) >= exchange->deadline_us) {
+            step = STEP_TIMEOUT;
         }
+        run_step(exchange, step);
     }
 }
 
@@ -330,6 +338,24 @@ static struct sim_http_flight *flight_new(struct exchange *exchange, const char 
     return f;
 }
 
+/* Picks the outcome and the latency of the request, and schedules its sending for the time at which
+ * the attempt to connect ends. */
+static void schedule_send(struct exchange *exchange, const struct http_server_rule *rule)
+{
+    struct sim_http *http = exchange->http;
+    struct sim_http_flight *f = exchange->flight;
+    f->outcome = http_servers_pick_outcome(rule, http->process->options.host, &http->rng);
+    uint64_t connect_us;
+    if (f->outcome == HTTP_CONNECT_FAILED) {
+        connect_us = rng_range(&http->rng, REFUSAL_US_MIN, REFUSAL_US_MAX);
+    } else {
+        const uint64_t latency_us = sim_span_sample(rule->latency, &http->rng);
+        connect_us = rng_range(&http->rng, 0, latency_us / 2 + 1);
+        f->round_trip_us = latency_us - connect_us;
+    }
+    schedule(exchange, world_now_us(get_world(http)) + connect_us, on_send);
+}
+
 static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
 {
     struct sim_http *http = ctx;
@@ -355,21 +381,13 @@ static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
     exchange->number = ++http->last_number;
     exchange->call = call;
     exchange->action = script_actions_begin_http(
-        p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec,
+        p->options.actions,
+        (struct script_action_origin){.scripts = http->host, .host = p->options.host}, spec,
         rule->url);
     exchange->reply_bytes_max = spec->reply_bytes_max;
     LIST_INSERT_HEAD(&http->exchanges, exchange, link);
     exchange->flight = flight_new(exchange, url, spec);
-    exchange->flight->outcome = http_servers_pick_outcome(rule, p->options.host, &http->rng);
-    if (exchange->flight->outcome == HTTP_CONNECT_FAILED) {
-        schedule(exchange, now_us + rng_range(&http->rng, REJECTION_US_MIN, REJECTION_US_MAX),
-                 on_send);
-    } else {
-        uint64_t latency_us = sim_span_sample(rule->latency, &http->rng);
-        uint64_t connect_us = rng_range(&http->rng, 0, latency_us / 2 + 1);
-        exchange->flight->round_trip_us = latency_us - connect_us;
-        schedule(exchange, now_us + connect_us, on_send);
-    }
+    schedule_send(exchange, rule);
     exchange->called_us = now_us;
     exchange->deadline_us = now_us + spec->timeout_us;
     schedule(exchange, exchange->deadline_us, on_timeout);

@@ -37,8 +37,8 @@ struct sim_scripts {
     struct queue requests; /* holds struct script_request */
     LIST_HEAD(, recorded_request) recorded;
     bool started;
-    uint64_t due_us; /* next requested run, on the host's clock */
-    uint64_t run_us; /* true time of the next scheduled run; NEVER: none */
+    uint64_t requested_us; /* next run that the script host wants, on the host's clock */
+    uint64_t scheduled_us; /* true time of the next scheduled run; NEVER: none */
 };
 
 /* ---- running --------------------------------------------------------------------------------- */
@@ -49,8 +49,8 @@ static void on_run(void *ctx, uint64_t incarnation);
 static void schedule_run(struct sim_scripts *s, uint64_t true_us)
 {
     struct sim_process *p = s->process;
-    if (s->started && !p->terminating && true_us < s->run_us) {
-        s->run_us = true_us;
+    if (s->started && !p->terminating && true_us < s->scheduled_us) {
+        s->scheduled_us = true_us;
         world_at(p->world, true_us, on_run, p, s->incarnation);
     }
 }
@@ -64,7 +64,7 @@ static void run_soon(struct sim_scripts *s)
  * simulated time advances even if a script is always ready. */
 static void run_when_due(struct sim_scripts *s)
 {
-    uint64_t at_us = sim_clock_true_us(&s->process->clock, s->due_us);
+    uint64_t at_us = sim_clock_true_us(&s->process->clock, s->requested_us);
     uint64_t now_us = world_now_us(s->process->world);
     if (at_us != NEVER) {
         schedule_run(s, max_u64(at_us, now_us + 1));
@@ -94,17 +94,17 @@ static void on_run(void *ctx, uint64_t incarnation)
     struct sim_process *p = ctx;
     struct sim_scripts *s = p->scripts;
     /* Ignore stale callbacks from rescheduled runs. */
-    if (!sim_process_is_current(p, incarnation) || s->run_us != world_now_us(p->world)) {
+    if (!sim_process_is_current(p, incarnation) || s->scheduled_us != world_now_us(p->world)) {
         return;
     }
-    s->run_us = NEVER;
+    s->scheduled_us = NEVER;
     if (p->paused) {
         return; /* sim_scripts_resume() schedules the next run. */
     }
-    s->due_us = script_host_run(s->host);
+    s->requested_us = script_host_run(s->host);
     script_host_check(s->host);
     script_actions_on_run(p->options.actions, p->options.host);
-    world_mix(p->world, TRACE_RUN | p->options.host, s->due_us);
+    world_mix(p->world, TRACE_RUN | p->options.host, s->requested_us);
     report_queues(s);
     run_when_due(s);
 }
@@ -189,33 +189,34 @@ static void on_lost_call_due(void *ctx, uint64_t action)
     struct sim_process *p = ctx;
     struct sim_scripts *s = p->scripts;
     struct recorded_request *r = s != NULL ? find_recorded_by_action(s, action) : NULL;
-    if (r != NULL) {
-        bool is_write = script_actions_at(p->options.actions, action)->what.kind == ACTION_WRITE;
-        enum err err = is_write ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT;
-        uint64_t id = r->id;
-        complete_recorded(s, r, err);
-        script_host_reply(s->host, id, err, NULL, (struct slice){0});
+    if (r == NULL) {
+        return;
     }
+    bool is_write = script_actions_at(p->options.actions, action)->what.kind == ACTION_WRITE;
+    enum err err = is_write ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT;
+    uint64_t id = r->id;
+    complete_recorded(s, r, err);
+    script_host_reply(s->host, id, err, NULL, (struct slice){0});
 }
 
-/* Returns true, and schedules the timeout, if the test has injected this kind of loss into the
- * request. r may be NULL. */
-static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
-                       enum call_fault_kind loss)
+/* Returns true if the test has injected this kind of fault into the request. r may be NULL. */
+static bool has_fault(const struct sim_scripts *s, const struct recorded_request *r,
+                      enum call_fault_kind kind)
+{
+    return r != NULL && script_actions_fault(s->process->options.actions, r->action).kind == kind;
+}
+
+/* Makes a call whose request or reply is lost fail when its timeout expires. */
+static void schedule_timeout(struct sim_scripts *s, const struct recorded_request *r)
 {
     struct sim_process *p = s->process;
-    if (r == NULL || script_actions_fault(p->options.actions, r->action).kind != loss) {
-        return false;
-    }
     const struct script_action *a = script_actions_at(p->options.actions, r->action);
     uint64_t due_us = a->called_us + a->timeout_us, now_us = world_now_us(p->world);
     world_at(p->world, max_u64(due_us, now_us), on_lost_call_due, p, r->action);
-    return true;
 }
 
-/* Called for each reply of the node. Advances the request's action, and returns false if an
- * injected fault loses the reply. */
-static bool accepts_reply(void *ctx, uint64_t id, enum err err)
+/* Advances the request's action, and returns false if an injected fault loses the reply. */
+static bool on_node_reply(void *ctx, uint64_t id, enum err err)
 {
     struct sim_scripts *s = ctx;
     struct recorded_request *r = find_recorded(s, id);
@@ -225,7 +226,8 @@ static bool accepts_reply(void *ctx, uint64_t id, enum err err)
     if (err == ERR_OK) {
         script_actions_on_effect(s->process->options.actions, r->action);
     }
-    if (apply_loss(s, r, CALL_FAULT_LOSE_REPLY)) {
+    if (has_fault(s, r, CALL_FAULT_LOSE_REPLY)) {
+        schedule_timeout(s, r);
         return false;
     }
     complete_recorded(s, r, err);
@@ -269,7 +271,9 @@ void sim_scripts_drain(struct sim_scripts *s)
     }
     struct script_request *next;
     while ((next = queue_pop(&s->requests)) != NULL) {
-        if (apply_loss(s, find_recorded(s, next->id), CALL_FAULT_LOSE_REQUEST)) {
+        const struct recorded_request *r = find_recorded(s, next->id);
+        if (has_fault(s, r, CALL_FAULT_LOSE_REQUEST)) {
+            schedule_timeout(s, r);
             script_request_free(next);
         } else {
             node_script_request(s->process->node, next);
@@ -401,20 +405,17 @@ static struct script_host *new_host(struct sim_scripts *s, uint64_t seed)
                      .lease = observe_lease,
                      .wall_clock = observe_wall_clock,
                      .unordered_keys = observe_unordered_keys,
-                     .accepts_reply = accepts_reply},
+                     .accepts_reply = on_node_reply},
     });
 }
 
-enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct errmsg *errmsg)
+/* Creates the script host and its ports, without any apps. */
+static struct sim_scripts *scripts_new(struct sim_process *p)
 {
-    *out = NULL;
-    if (p->options.scripts_count == 0 && !p->options.evals) {
-        return ERR_OK;
-    }
     struct sim_scripts *s = NEW(struct sim_scripts);
     s->process = p;
     s->incarnation = p->incarnations;
-    s->due_us = s->run_us = NEVER;
+    s->requested_us = s->scheduled_us = NEVER;
     LIST_INIT(&s->recorded);
     uint64_t seed = rng_next(&p->rng);
     rng_seed(&s->rng, seed);
@@ -435,13 +436,22 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     sim_exec_set_host(s->exec, s->host);
     sim_http_set_host(s->http, s->host);
     sim_files_set_host(p->files, s->host);
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < p->options.scripts_count && e == ERR_OK; i++) {
-        e = script_host_load(s->host, &p->options.scripts[i], errmsg);
+    return s;
+}
+
+enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct errmsg *errmsg)
+{
+    *out = NULL;
+    if (p->options.scripts_count == 0 && !p->options.evals) {
+        return ERR_OK;
     }
-    if (e != ERR_OK) {
-        sim_scripts_close(s, false);
-        return e;
+    struct sim_scripts *s = scripts_new(p);
+    for (uint32_t i = 0; i < p->options.scripts_count; i++) {
+        enum err e = script_host_load(s->host, &p->options.scripts[i], errmsg);
+        if (e != ERR_OK) {
+            sim_scripts_close(s, false);
+            return e;
+        }
     }
     script_host_start_manager(s->host,
                               &(struct script_manager){.apps = p->options.scripts,

@@ -12,7 +12,8 @@
 #include "wire/writer.h"
 
 enum { DEPARTURE_US_MIN = 20, DEPARTURE_US_MAX = 200 };
-enum { LABEL_MAX = SOCKET_HOST_MAX + 16, UDP_BYTES_MAX = 65507 };
+enum { ADDRESS_MAX = SOCKET_HOST_MAX + 16, UDP_BYTES_MAX = 65507 };
+enum { SHORT_READ_ODDS = 4 };
 
 /* Received data: a datagram, or the bytes of one send by a server. */
 struct segment {
@@ -24,8 +25,8 @@ struct segment {
  * sim_sockets_free(). */
 struct sim_socket {
     struct sim_sockets *all;
-    uint64_t number;       /* identifies the connection to the server, also across restarts */
-    char label[LABEL_MAX]; /* address of the server */
+    uint64_t number;           /* identifies the connection to the server, also across restarts */
+    char address[ADDRESS_MAX]; /* of the server */
     bool is_datagram;
     bool is_closed; /* the script has closed the socket */
     bool has_ended; /* the server has finished sending */
@@ -164,20 +165,25 @@ static void depart(struct departure *d)
     free_departure(d);
 }
 
-static void on_departure_due(void *ctx, uint64_t incarnation)
-{
-    struct sim_process *p = ctx;
-    if (sim_process_is_current(p, incarnation) && !p->paused) {
-        sim_sockets_resume(sim_scripts_sockets(p->scripts));
-    }
-}
-
-void sim_sockets_resume(struct sim_sockets *all)
+static void depart_all(struct sim_sockets *all)
 {
     struct departure *d;
     while ((d = take_departure(all)) != NULL) {
         depart(d);
     }
+}
+
+static void on_departure_due(void *ctx, uint64_t incarnation)
+{
+    struct sim_process *p = ctx;
+    if (sim_process_is_current(p, incarnation) && !p->paused) {
+        depart_all(sim_scripts_sockets(p->scripts));
+    }
+}
+
+void sim_sockets_resume(struct sim_sockets *all)
+{
+    depart_all(all);
 }
 
 static struct departure *add_departure(struct sim_socket *s, const char *event, struct bytes data)
@@ -198,12 +204,13 @@ static uint64_t begin_action(const struct sim_socket *s, const char *call, struc
 {
     struct sim_process *p = s->all->process;
     const struct script_socket_call what = {.call = call,
-                                            .address = s->label,
+                                            .address = s->address,
                                             .data = data,
                                             .is_datagram = s->is_datagram,
                                             .timeout_us = s->timeout_us};
     return script_actions_begin_socket(
-        p->options.actions, (struct script_action_origin){s->all->host, p->options.host}, &what);
+        p->options.actions,
+        (struct script_action_origin){.scripts = s->all->host, .host = p->options.host}, &what);
 }
 
 /* ---- from the servers to the scripts --------------------------------------------------------- */
@@ -212,11 +219,16 @@ static uint64_t begin_action(const struct sim_socket *s, const char *call, struc
 static struct sim_socket *find_socket(struct sim_process *p, uint64_t number)
 {
     struct sim_sockets *all = sim_scripts_sockets(p->scripts);
-    struct sim_socket *s = all != NULL ? LIST_FIRST(&all->sockets) : NULL;
-    while (s != NULL && s->number != number) {
-        s = LIST_NEXT(s, link);
+    if (all == NULL) {
+        return NULL;
     }
-    return s != NULL && !s->is_closed ? s : NULL;
+    struct sim_socket *s;
+    LIST_FOREACH (s, &all->sockets, link) {
+        if (s->number == number) {
+            return s->is_closed ? NULL : s;
+        }
+    }
+    return NULL;
 }
 
 static void add_segment(struct sim_socket *s, struct bytes data)
@@ -274,15 +286,15 @@ void sim_sockets_serve(struct sim_process *p, const struct mock_handler *handler
 
 /* ---- port operations ------------------------------------------------------------------------- */
 
-static void format_address(const struct socket_spec *spec, char out[LABEL_MAX])
+static void format_address(const struct socket_spec *spec, char out[ADDRESS_MAX])
 {
     const bool is_path = spec->port == 0;
     if (is_path) {
-        snprintf(out, LABEL_MAX, "unix:%s", spec->host);
+        snprintf(out, ADDRESS_MAX, "unix:%s", spec->host);
     } else if (strchr(spec->host, ':') != NULL) {
-        snprintf(out, LABEL_MAX, "[%s]:%u", spec->host, spec->port);
+        snprintf(out, ADDRESS_MAX, "[%s]:%u", spec->host, spec->port);
     } else {
-        snprintf(out, LABEL_MAX, "%s:%u", spec->host, spec->port);
+        snprintf(out, ADDRESS_MAX, "%s:%u", spec->host, spec->port);
     }
 }
 
@@ -290,23 +302,24 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
 {
     struct sim_sockets *all = ctx;
     struct sim_socket *s = NEW(struct sim_socket);
+    all->sockets_created++;
     *s = (struct sim_socket){.all = all,
-                             .number = all->incarnation << 32 | ++all->sockets_created,
+                             .number = all->incarnation << 32 | all->sockets_created,
                              .is_datagram = spec->is_datagram,
                              .timeout_us = spec->timeout_us,
                              .setup_call = call};
     STAILQ_INIT(&s->unread);
     LIST_INSERT_HEAD(&all->sockets, s, link);
-    format_address(spec, s->label);
+    format_address(spec, s->address);
     if (all->process->socket_handler.submit == NULL) {
         struct errmsg errmsg;
         err_format(&errmsg, ERR_UNREACHABLE,
-                   "cannot connect to %s: the scenario has no such server (c:%s_server)", s->label,
-                   s->is_datagram ? "udp" : "tcp");
+                   "cannot connect to %s: the scenario has no such server (c:%s_server)",
+                   s->address, s->is_datagram ? "udp" : "tcp");
         complete_call(s, &s->setup_call, ERR_UNREACHABLE, errmsg.text);
         return s;
     }
-    struct departure *d = add_departure(s, "connect", bytes_of_string(s->label));
+    struct departure *d = add_departure(s, "connect", bytes_of_string(s->address));
     if (!s->is_datagram) { /* Connecting a datagram socket sends nothing. */
         d->action = begin_action(s, "connect", (struct bytes){0});
     }
@@ -332,11 +345,24 @@ static enum err port_send(void *socket, struct bytes data, size_t *sent, struct 
         return err_format(errmsg, ERR_UNREACHABLE, "%s", s->error);
     }
     if (s->is_datagram && data.size > UDP_BYTES_MAX) {
-        return err_format(errmsg, ERR_TOO_LARGE, "cannot send to %s: message too long", s->label);
+        return err_format(errmsg, ERR_TOO_LARGE, "cannot send to %s: message too long", s->address);
     }
-    add_departure(s, "data", data)->action = begin_action(s, "send", data);
+    struct departure *d = add_departure(s, "data", data);
+    d->action = begin_action(s, "send", data);
     *sent = data.size;
     return ERR_OK;
+}
+
+/* A stream does not preserve the boundaries of sends, and a script must not rely on them. One in
+ * SHORT_READ_ODDS reads from a stream therefore returns only a part of what is available. */
+static size_t pick_receive_size(struct sim_socket *s, size_t available)
+{
+    const size_t size = min_u64(available, SOCKET_CHUNK_BYTES);
+    const bool can_split = !s->is_datagram && size > 1;
+    if (can_split && rng_range(&s->all->rng, 0, SHORT_READ_ODDS) == 0) {
+        return rng_range(&s->all->rng, 1, size);
+    }
+    return size;
 }
 
 static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size_t *size,
@@ -351,11 +377,7 @@ static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size
     if (first == NULL) {
         return s->has_ended ? ERR_OK : ERR_BUSY;
     }
-    *size = min_u64(first->data.size, SOCKET_CHUNK_BYTES);
-    /* A stream does not preserve the boundaries of sends, and a script must not rely on them. */
-    if (!s->is_datagram && *size > 1 && rng_range(&s->all->rng, 0, 4) == 0) {
-        *size = rng_range(&s->all->rng, 1, *size);
-    }
+    *size = pick_receive_size(s, first->data.size);
     if (*size > 0) {
         memcpy(out, first->data.data, *size);
         buffer_consume(&first->data, *size);
@@ -392,7 +414,8 @@ static void port_close(void *socket, bool resets)
     s->is_closed = true;
     complete_call(s, &s->setup_call, ERR_UNREACHABLE, "the socket was closed");
     complete_call(s, &s->wait_call, ERR_OK, NULL);
-    add_departure(s, resets ? "reset" : "close", (struct bytes){0})->is_last = true;
+    struct departure *d = add_departure(s, resets ? "reset" : "close", (struct bytes){0});
+    d->is_last = true;
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -431,7 +454,7 @@ const struct sockets_port *sim_sockets_port(const struct sim_sockets *all)
 void sim_sockets_free(struct sim_sockets *all, bool is_graceful)
 {
     if (is_graceful) {
-        sim_sockets_resume(all);
+        depart_all(all);
     }
     struct departure *d;
     while ((d = take_departure(all)) != NULL) {
