@@ -435,8 +435,8 @@ function core.is_deploying_settings(...) end
 function core.is_in_deferred(...) end
 
 -- is_in_promotion() -> is_promotion, has_ended. The first is true in a hook whose event says that this
--- node has become the leader, and the second if that leadership has ended since.
--- (src/script/api/lead.c)
+-- node has become the leader, except in its deferred functions. The second is true if, in addition,
+-- that leadership has ended. (src/script/api/lead.c)
 ---@return any ...
 function core.is_in_promotion(...) end
 

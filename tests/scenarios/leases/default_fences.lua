@@ -351,6 +351,29 @@ t.describe("the hook of a deposed leader", function()
     end)
   end
 
+  for name, cleanup in pairs {
+    ["a deferred function"] = "release()",
+    ["a task of a deferred function [slow]"] = "mk.task.spawn(release)",
+    ["a lock in a deferred function [slow]"] = 'mk.lock.with("x", release)',
+  } do
+    t.it("can release its claim after a transfer in " .. name, function()
+      local source = [[
+        local function release() assert(mk.kv.delete "claim") end
+        mk.on("leader_ready", function(ev)
+          if ev.term > 1 then return end
+          assert(mk.kv.set("claim", true, { if_version = 0 }))
+          mk.task.defer(function() %s end)
+          mk.task.sleep(3000)
+          note(select(2, mk.kv.set("late", true)).code)
+        end)]]
+      local c <close> = source_app.start(source:format(cleanup), {}, 3)
+      t.ok(c:transfer())
+      c:run_for(4000)
+      t.eq(join_notes(c), "not_leader")
+      t.eq(t.ok(c:query("kv", "list", { prefix = "claim" })).items, {})
+    end)
+  end
+
   t.it("cannot write when its node leads again [slow]", function()
     local c <close> = source_app.start(
       [[

@@ -2,7 +2,8 @@
 --
 --   * it is fenced by the innermost leader-only work, exclusive singleton or mk.lock.with;
 --   * it is not forwarded if it is meant for this leadership, but has no fence that says so. That is the
---     case in a hook for a promotion (src/script/hooks/states.h), and under a lock in leader-only work.
+--     case in a hook for a promotion (src/script/hooks/states.h), except in its deferred functions, and
+--     under a lock in leader-only work.
 --
 -- A fenced command is rejected if its holder has lost the lock, singleton or leadership in the meantime.
 -- The node checks the token of a lock or a singleton against the creation index of the holder's key, which is
