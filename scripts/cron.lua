@@ -9,6 +9,7 @@
 --   cron.plan        catch-up policies
 --   cron.clock       steps of the wall clock
 --   cron.spans       sets of time intervals
+--   cron.backfill    manual runs for past slots
 --   cron.delegate    jobs that run as a task of another queue
 --   cron.prefixes    runs that were started under another `prefix`
 --   cron.monitor     health problems, metrics and events, on every node

@@ -339,6 +339,18 @@ local function await_run(queue, job, run_id, flags)
   )
 end
 
+-- Fails if a run for this time would kill the run of a later slot.
+local function check_backfill(name, kind, time)
+  local current_slot = kind.current and extract_slot(kind.current.id)
+  if kind.policy.overlap == "kill" and current_slot and current_slot:sub(1, #time) > time then
+    cli.fail(
+      "conflict",
+      ("cannot run %s for %s: that would kill the later run %s"):format(name, time, current_slot),
+      "Try again when that run has finished"
+    )
+  end
+end
+
 local function run_job(args, flags)
   local queue = catalog.open_queue(flags)
   local job, reply = catalog.fetch_job(flags, args[1])
@@ -346,6 +358,9 @@ local function run_job(args, flags)
   -- that makes the slot unique.
   local slot_ms = flags.slot and parse_slot(job, flags.slot) or reply.wall_ms
   local time = os.date("!%Y-%m-%dT%H:%M:%SZ", slot_ms // 1000)
+  if flags.slot then
+    check_backfill(job.name, reply.kind, time)
+  end
   local created = queue:command("submit", { kind = job.name, slot = time })
   local see_history = format_command(flags, "history " .. job.name)
   local slot = extract_slot(created.id)

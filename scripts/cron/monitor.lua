@@ -7,6 +7,7 @@
 --
 -- The entry points are monitor.on_result() and monitor.examine().
 local mk = require "moonkeeper"
+local backfill = require "cron.backfill"
 local plan = require "cron.plan"
 
 local UNSCHEDULED_MS = 5000 -- time for which a job may lack a scheduler or a node before that is reported
@@ -376,6 +377,7 @@ function monitor.examine(kind, job)
   if not job or record.pause then
     return nil
   end
+  kind.record = backfill.restore_failure(kind)
   return {
     [name] = describe_health(kind, job),
     [name .. "/placement"] = describe_placement(kind, job),

@@ -2,7 +2,7 @@
 -- do not read clocks or keys and have no side effects. Each due slot gets one of these actions:
 --
 --   start   The slot is on time, so it runs unless the job's `overlap` setting forbids that.
---   queue   The slot is late, or follows a late one, and runs after the earlier runs.
+--   queue   The slot is late, or follows a late one or a backfill, and runs after the earlier runs.
 --   miss    The slot is late, and the job's `missed` setting drops it.
 --   skip    The job was paused.
 --
@@ -83,8 +83,8 @@ end
 -- Returns a decision for each due slot that has not been processed before, oldest first.
 ---@param options table Settings of the job.
 ---@param due cron.Due
----@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay? } `processed` has the
---- decided intervals.
+---@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay?, has_backfill: boolean? }
+--- `processed` has the decided intervals. `has_backfill` is true if the slots must wait for a backfill.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}
@@ -105,6 +105,8 @@ function plan.decide(options, due, now)
         slot.reason = "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > window_ms then
         slot.action = choose_late_action(options, i == #due.slots)
+      elseif now.has_backfill then
+        slot.action = "queue"
       elseif previous_action == "queue" then
         slot.action = "queue" -- Once a late slot is queued, later slots queue behind it.
       else

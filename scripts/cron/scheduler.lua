@@ -14,6 +14,7 @@
 -- whose slots have been submitted or skipped, and never shrinks. If an hourly job has run at 12:00 and the
 -- clock is then set to 11:30, considered_ms becomes 11:30, but 12:00 does not run again.
 local mk = require "moonkeeper"
+local backfill = require "cron.backfill"
 local clock = require "cron.clock"
 local plan = require "cron.plan"
 local spans = require "cron.spans"
@@ -259,6 +260,9 @@ function Job:advance(options, record, stranded, now_ms)
   change.omitted = self:report_omitted(options, due, pause)
   local now =
     { ms = now_ms, pause = pause, processed = cursor.processed, delay = find_delay(now_ms) }
+  if due.slots[1] and options.overlap == "skip" then
+    now.has_backfill = backfill.is_current(self.scheduler.queue, record)
+  end
   change, record = self:add_decisions(change, record, plan.decide(options, due, now))
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version

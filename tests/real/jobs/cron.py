@@ -164,6 +164,15 @@ class Cron(unittest.TestCase):
             self.assertEqual(self.cron(node, "run", "close", "--slot", slot).returncode, 2)
         self.assertEqual(len(self.history(node, "close")), 3)
 
+    def test_backfill_does_not_kill_the_run_of_a_later_slot(self):
+        node = self.start(lambda out: [job("a", out, "overlap = 'kill'")], n=1)
+        wait_until(lambda: self.listed(node, "a"), 10, "the job")
+        self.assertEqual(self.cron(node, "run", "a", "--slot", "2022-01-01").returncode, 0)
+        refused = self.cron(node, "run", "a", "--slot", "2021-01-01")
+        self.assertIn("would kill the later run 2022-01-01T", refused.stderr)
+        self.assertEqual((refused.returncode, len(self.history(node, "a"))), (6, 1))
+        self.assertEqual(self.cron(node, "run", "a", "--slot", "2022-01-01").returncode, 0)
+
     def test_history_shows_the_output_of_a_failed_backfill(self):
         argv = "{ 'sh', '-c', 'echo for {slot}; exit 1' }"
         node = self.start(lambda _: [f"{{ name = 'a', schedule = '@yearly', argv = {argv} }}"], n=1)

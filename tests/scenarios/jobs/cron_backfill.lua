@@ -1,0 +1,69 @@
+-- A run for a past slot neither costs a later slot its run nor clears its failure.
+local t = require "moonkeeper.test"
+local cron = require "lib.cron"
+
+t.requires "sim"
+
+local OLD_SLOT = "2020-01-01T03:00:00Z"
+
+-- Returns a cluster whose job has its slot, 12:00, in 8 s.
+local function start(job, behavior)
+  job.name, job.schedule, job.argv = "a", "0 12 * * *", { "a" }
+  local c = t.cluster { n = 1, scripts = { "bundled:cron" }, config = { jobs = { job } } }
+  c:program("a", behavior)
+  c:set_wall(nil, cron.time "2024-01-01 11:59" + 50000)
+  c:start()
+  c:run_for(2000)
+  return c
+end
+
+local function request(c, slot)
+  t.ok(cron.command(c, "submit", { kind = "a", slot = slot }))
+end
+
+-- Runs the job for a slot, and returns the severity of the job's problem afterward.
+local function run(c, slot, code)
+  c:program("a", { run_ms = 10, code = code })
+  request(c, slot)
+  c:run_for(3000)
+  for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+    if problem.subject == "cron/a" then
+      return problem.severity
+    end
+  end
+end
+
+for overlap, outcome in pairs { skip = "ok", queue = "ok", kill = "killed" } do
+  t.it("a slot that is due during a backfill runs, with overlap = " .. overlap, function()
+    local c <close> = start({ overlap = overlap }, { run_ms = 10000 })
+    request(c, OLD_SLOT)
+    cron.settle(c, "a", 2)
+    t.eq(cron.states(c, "a"), { "03:00 " .. outcome, "12:00 ok" })
+  end)
+end
+
+t.it("a slot that is due during any other manual run is skipped", function()
+  local c <close> = start({}, { run_ms = 10000 })
+  cron.request(c, "a")
+  cron.settle(c, "a", 2)
+  t.eq(cron.states(c, "a"), { "11:59 ok", "12:00 skipped" })
+end)
+
+for name, job in pairs { ["a failure"] = {}, ["an overdue job"] = { overdue_ms = 1000 } } do
+  t.it(("the error for %s ends only when its slot or a later one succeeds"):format(name), function()
+    local c <close> = start(job, { run_ms = 10, code = 1 })
+    c:run_for(10000)
+    t.eq(run(c, OLD_SLOT, 0), "error")
+    c:crash(1)
+    c:restart(1)
+    c:run_for(2000)
+    t.eq(run(c, OLD_SLOT, 0), "error")
+    t.eq(run(c, "2024-01-01T12:00:00Z", 0), nil)
+  end)
+end
+
+t.it("the failure of a future slot ends with the next success", function()
+  local c <close> = start({}, {})
+  t.eq(run(c, "2030-01-01T03:00:00Z", 1), "error")
+  t.eq(run(c, OLD_SLOT, 0), nil)
+end)
