@@ -1,14 +1,15 @@
 -- The contents of a summary. Many receivers show only its text, so that text lists the *alarms*, which are
--- the errors and the losses of a quorum.
+-- the health problems and the losses of a quorum, and the ends of the alarms of earlier messages.
 local problems = require "notify.problems"
 
-local ALARMS_MAX = 20
+local LINES_MAX = 20 -- for the errors, and again for the warnings and recoveries
 
 ---@class notify.Part An event in a summary. Release 0.9 recorded neither `raises` nor `ends`.
 ---@field id string
 ---@field text string
 ---@field time_ms integer
 ---@field raises string? Name of the alarm that the event is.
+---@field is_warning boolean? Whether that alarm is only a warning.
 ---@field ends string? Name of the alarms that it ends.
 
 local summary = {}
@@ -30,8 +31,9 @@ function summary.new_part(event)
     local problem = { code = tostring(details.code), subject = tostring(details.subject) }
     if details.resolved then
       part.ends = problems.name_incident(problem, node)
-    elseif details.severity ~= "warning" then
+    else
       part.raises = problems.name_incident(problem, node)
+      part.is_warning = details.severity == "warning" or nil
     end
   end
   return part
@@ -51,29 +53,48 @@ local function has_ended(parts, position)
   return false
 end
 
--- Returns one line for each alarm. Those that have ended come last, so that they cannot displace one that
--- still needs a person when the list is cut to ALARMS_MAX.
-local function list_alarms(parts)
-  local open, ended = {}, {}
+-- Returns the lines for the errors and quorum losses, and those for the warnings and recoveries. A recovery
+-- has a line only if the summary does not list its alarm, whose line already shows the latest state.
+local function list_lines(parts)
+  local errors = { open = {}, ended = {} }
+  local others = { open = {}, ended = {} }
+  local is_listed = {}
   for i, part in ipairs(parts) do
-    if part.raises and has_ended(parts, i) then
-      table.insert(ended, "- (ended) " .. first_line(part))
-    elseif part.raises then
-      table.insert(open, "- " .. first_line(part))
+    if part.raises then
+      is_listed[part.raises] = true
+      local group = part.is_warning and others or errors
+      if has_ended(parts, i) then
+        table.insert(group.ended, "- (ended) " .. first_line(part))
+      else
+        table.insert(group.open, "- " .. first_line(part))
+      end
     end
   end
-  return table.move(ended, 1, #ended, #open + 1, open)
+  for _, part in ipairs(parts) do
+    if part.ends and not is_listed[part.ends] then
+      table.insert(others.open, "- " .. first_line(part))
+    end
+  end
+  return errors, others
+end
+
+-- Appends up to LINES_MAX lines of a group, and counts the rest. The alarms that have ended come last, so
+-- that they cannot displace one that still needs a person.
+local function append_group(lines, group, noun)
+  local all = table.move(group.ended, 1, #group.ended, #group.open + 1, group.open)
+  table.move(all, 1, math.min(#all, LINES_MAX), #lines + 1, lines)
+  if #all > LINES_MAX then
+    table.insert(lines, ("and %d more %s"):format(#all - LINES_MAX, noun))
+  end
 end
 
 --- Returns the text of a summary of `count` events.
 ---@param parts notify.Part[]
 function summary.describe(parts, count)
-  local alarms = list_alarms(parts)
+  local errors, others = list_lines(parts)
   local lines = { ("%d events, most recent: %s"):format(count, first_line(parts[#parts])) }
-  table.move(alarms, 1, math.min(#alarms, ALARMS_MAX), 2, lines)
-  if #alarms > ALARMS_MAX then
-    table.insert(lines, ("and %d more errors or quorum losses"):format(#alarms - ALARMS_MAX))
-  end
+  append_group(lines, errors, "errors or quorum losses")
+  append_group(lines, others, "warnings or recoveries")
   return table.concat(lines, "\n")
 end
 

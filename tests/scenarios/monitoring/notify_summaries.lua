@@ -64,7 +64,7 @@ local function deliver(events)
   return receive(c)
 end
 
-t.it("a summary shows the first line of each error and quorum loss", function()
+t.it("a summary shows the first line of each problem and quorum loss", function()
   local texts, messages = deliver {
     problem("a", "error", "a failed\ntraceback"),
     problem("b", "warning"),
@@ -72,7 +72,7 @@ t.it("a summary shows the first line of each error and quorum loss", function()
     event("quorum_lost", "n2", "n2 lost quorum"),
     notice "moved",
   }
-  t.eq(texts, { "5 events, most recent: moved\n- a failed\n- c\n- n2 lost quorum" })
+  t.eq(texts, { "5 events, most recent: moved\n- a failed\n- c\n- n2 lost quorum\n- b" })
   local part = messages[1].events[1]
   t.eq(part, { id = part.id, text = "a failed\ntraceback", time_ms = 1 << 50 })
 end)
@@ -100,6 +100,30 @@ t.it("a summary shows which of them have ended within it", function()
 - (ended) n1 lost quorum
 - (ended) n3 lost quorum]],
   })
+end)
+
+t.it("a summary shows the recoveries from the alarms of earlier messages", function()
+  local texts = deliver {
+    problem("a", "warning"),
+    resolution "a",
+    resolution "b",
+    event("quorum_regained", "n1", "n1 regained quorum"),
+    notice "moved",
+  }
+  t.eq(texts, { "5 events, most recent: moved\n- b resolved\n- n1 regained quorum\n- (ended) a" })
+end)
+
+t.it("warnings displace no error from a summary", function()
+  local events = {}
+  for i = 1, 22 do
+    events[i] = problem("w" .. i, "warning")
+  end
+  table.insert(events, problem("a", "error"))
+  table.insert(events, resolution "a")
+  t.match(
+    deliver(events)[1],
+    "resolved\n%- %(ended%) a\n%- w1\n.*\n%- w20\nand 2 more warnings or recoveries$"
+  )
 end)
 
 t.it("a text that is not UTF-8 is delivered, alone and in a summary", function()
