@@ -470,6 +470,36 @@ class ScriptErrors(ScriptTest):
         for start in "mk.task.spawn(loop)", "mk.timer.after(500, poll)":
             self.assertIn("Nothing runs this code again", self.run_work('error "no"', start))
 
+    def search_hook(self, call, mocks, code):
+        script = 'local mk = require "moonkeeper"\nmk.on("node_offline", function() %s end)' % call
+        body = (
+            mocks + ' c:explore { for_ms = 12000, runs = 16, faults = { "crash", "http_error" } }'
+        )
+        return self.run_test(body, script=script, code=code)
+
+    def test_call_that_never_succeeds_fails_a_search(self):
+        post = 'mk.http.post("http://pager/", { check = true })'
+        missing = 'c:http_server("http://pager/", { status = 404 })'
+        for call, mocks in (
+            (post, missing),
+            ('assert(mk.http.post("http://pager/").status == 200)', missing),
+            (
+                'mk.exec.run({ "page" }, { check = true })',
+                'c:program("page", { run_ms = 1, code = 2 })',
+            ),
+        ):
+            self.assertRegex(self.search_hook(call, mocks, 1), "pay.lua:2: .* not succeeded in any")
+        self.search_hook(post, missing + " c:allow_errors '404'", 0)
+        self.search_hook('mk.http.post "http://pager/"', missing, 0)
+
+    def test_call_that_succeeds_in_some_schedule_passes_a_search(self):
+        flaky = """local count = 0
+          c:http_server("http://pager/", function()
+            count = count + 1
+            return { status = count == 1 and 503 or 200 }
+          end)"""
+        self.search_hook('mk.http.post("http://pager/", { check = true })', flaky, 0)
+
     def test_rejected_settings_fail(self):
         body = 'c:inject { fault = "reconfigure", target = 1, delay_ms = 100, settings = { pay = { unknown = 1 } } }:wait()'
         self.assertIn(

@@ -255,6 +255,9 @@ function explore.prepare(c)
   if candidates then
     actions.observe(c)
   end
+  if core.config().is_search then
+    script_errors.require_successes(c)
+  end
 end
 
 -- Implements c:explore. Runs one interval, and then waits for the monitored work and the cluster to recover.

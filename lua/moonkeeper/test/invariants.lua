@@ -52,6 +52,15 @@ local function describe_unmatched(c, selection, opts)
   return text .. "\nIf that is expected, pass allow_empty = true."
 end
 
+--- Records that a check has matched, or else why it has not. The test fails with that message unless the
+--- check matches in some run.
+---@param message string? Nil for a match.
+function invariants.record(name, where, message)
+  if not message or not checks[name] then
+    checks[name] = { where = where, unmatched = message }
+  end
+end
+
 -- Records in `checks` whether a check has selected anything. A line of the test can check several subjects
 -- with several filters, so the name includes both.
 local function record_match(c, selection, opts)
@@ -59,9 +68,9 @@ local function record_match(c, selection, opts)
   local filter = opts.where and core.locate(opts.where)
   local name = ("%s %s %s"):format(where, selection.subject, filter)
   if #selection.effects > 0 or opts.allow_empty then
-    checks[name] = { where = where }
+    invariants.record(name, where)
   elseif not checks[name] then
-    checks[name] = { where = where, unmatched = describe_unmatched(c, selection, opts) }
+    invariants.record(name, where, describe_unmatched(c, selection, opts))
   end
 end
 

@@ -5,6 +5,9 @@
 -- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
 -- from what happened to the app's calls, and not from the message.
 --
+-- A fault may be what makes a hook run, without being the cause of its error. A search therefore also fails
+-- if a request or a program leads to an error of a hook, and has not succeeded in any run.
+--
 -- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if
 -- they are programming errors.
 --
@@ -18,6 +21,7 @@ local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local error_texts = require "moonkeeper.test.error_texts"
 local fault_log = require "moonkeeper.test.fault_log"
+local invariants = require "moonkeeper.test.invariants"
 
 -- A fault or failed call explains errors for this long. Work that keeps failing for longer after the last
 -- fault has not recovered.
@@ -25,6 +29,7 @@ local AFTERMATH_MS = 30000
 -- The least time without errors after which work has recovered. The period of a timer is unknown.
 local QUIET_MS = 5000
 local TIMER_QUIET_MS = 65000
+local REACTION_MS = 10 -- An error within this time after a failed call is due to that call.
 local TOLERANCE_MS = 1 -- for comparing the time of an error with the time of a call or fault
 
 -- Injected faults can make a correct script exceed the time limits for stopping a task.
@@ -90,6 +95,8 @@ local clusters = {} -- all clusters in the test, in creation order
 local allowed = {} -- allowed error patterns for each cluster
 ---@type table<test.Cluster, script_errors.Trouble>
 local troubles = {}
+---@type table<test.Cluster, test.Action[]> In a search, the calls that have failed without an injected fault.
+local refusals = {}
 local first_error -- the first error that was neither allowed nor tolerated
 local first_objection -- why it was not tolerated
 
@@ -253,6 +260,57 @@ local function find_objection(c, event)
   end
 end
 
+-- ---- calls that never succeed --------------------------------------------------------------------
+
+-- The whole stack counts, because a helper function can serve both correct and incorrect calls.
+local function name_call(action)
+  return action.at .. "\t" .. action.callers
+end
+
+--- Follows the requests and programs of a cluster, for a run of a search.
+function script_errors.require_successes(c)
+  refusals[c] = {}
+  actions.listen(c, function(action)
+    if action.point ~= "after" or (action.kind ~= "http" and action.kind ~= "program") then
+      return
+    end
+    if not actions.describe_failure(action) then
+      invariants.record(name_call(action), action.at)
+    elseif not action.has_fault and (action.status or 0) > 0 then
+      table.insert(refusals[c], action)
+    end
+  end)
+end
+
+-- Records that the call which has led to a tolerated error of a hook must succeed in some run. The next event
+-- ends the repetitions of a hook, whereas other work keeps failing until is_persistent notices.
+local function blame_refusal(c, event)
+  local has_broken_mock = fault_log.was_active(c, event.time_ms - AFTERMATH_MS, function(entry)
+    return entry.kind.layer == "mock"
+  end)
+  if has_broken_mock or not event.where:find "^hook " then
+    return
+  end
+  for _, action in ipairs(refusals[c] or {}) do
+    local is_cause = action.node == event.node
+      and action.app == event.app
+      and had_begun(action, event.time_ms)
+      and event.time_ms - action.time_ms <= REACTION_MS
+    if is_cause then
+      local message = (
+        "%s has not succeeded in any schedule. It ended with %s, and caused an uncaught error (%s): %s\n"
+        .. "If the error is expected, call c:allow_errors(pattern)."
+      ):format(
+        actions.describe(action),
+        actions.describe_failure(action),
+        event.where,
+        event.message
+      )
+      invariants.record(name_call(action), action.at, message)
+    end
+  end
+end
+
 -- ---- judging a test ------------------------------------------------------------------------------
 
 -- A reload returns its error to the caller, so the test can judge it. The exception is an app that rejects
@@ -351,6 +409,7 @@ function script_errors.collect(c)
       first_objection = objection
     end
     if not objection and not is_listed[key] then
+      blame_refusal(c, event)
       table.insert(script_errors.tolerated, { key = key, text = text })
     end
     is_listed[key] = true
