@@ -479,14 +479,31 @@ end)"""
 
     def test_programming_error_of_a_queued_function_fails_the_test(self):
         app = 'local q = mk.queue "q" q:define("k", function(args) %s end) mk.task.spawn(q.submit, q, "k")'
-        for bug in "return args.x", 'mk.kv.get("k", { raed = 1 })', "mk.lock.with(nil, print)":
+        for bug in (
+            "return args.x",
+            'mk.kv.get("k", { raed = 1 })',
+            "mk.lock.with(nil, print)",
+            'mk.exec.run { "job", nil, "z" }',
+            "mk.exec.run {}",
+            'mk.task.scope(function() mk.exec.run { "job", {} } end)',
+            "mk.json.encode(print)",
+            "mk.msgpack.encode(print)",
+            'mk.kv.set("k", print)',
+            'mk.metrics.counter "no name"',
+        ):
             output = self.run_app(app % bug, "", code=1)
             self.assertRegex(output, r"(?s)app.lua:2: .*This is a programming error")
+        output = self.run_app(app % 'return mk.kv.txn { { op = "sett", key = "k" } }', "", code=1)
+        self.assertIn("This is a programming error", output)
         self.run_app(app % "return args.x", "c:allow_errors 'attempt to index'", code=0)
         for failure in (
             "error 'refused'",
             "return nil, 'refused'",
             "pcall(function() return args.x end)",
+            "pcall(mk.exec.run, {}) error 'refused'",
+            'mk.kv.set("k", 1) assert(mk.kv.set("k", 1, { if_version = 0 }))',
+            'assert(mk.json.decode "{")',
+            "mk.task.scope(function() error 'refused' end)",
         ):
             self.run_app(app % failure, "", code=0)
 

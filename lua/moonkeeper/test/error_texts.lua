@@ -30,6 +30,7 @@ local PROGRAMMING_ERRORS = {
   "unknown option '",
   ":%d+: [%w_.]+%b(): .* must be ",
   ":%d+: [%w_]+ must be an? .*, got ",
+  "rejected: operation %d+ must have op = ",
 }
 
 -- The modules of the library that call a script's functions, and raise their errors again.

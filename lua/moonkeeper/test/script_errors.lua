@@ -124,6 +124,25 @@ function script_errors.allow(c, pattern)
   table.insert(allowed[c], pattern)
 end
 
+local function list_events(c, name)
+  return assert(core.request("cluster_events", c.number, { name = name }))
+end
+
+-- Returns true if moonkeeper has raised the error because of an invalid call. The script may have added to
+-- the message since.
+local function is_usage_error(c, event)
+  for _, raised in ipairs(list_events(c, "usage_error")) do
+    if raised.app == event.app and event.message:find(raised.message, 1, true) then
+      return true
+    end
+  end
+  return false
+end
+
+local function is_programming_error(c, event)
+  return error_texts.is_programming_error(event) or is_usage_error(c, event)
+end
+
 -- ---- explaining errors ---------------------------------------------------------------------------
 
 -- Records the time of a call, and adds it to the suspect calls if it may have failed.
@@ -249,7 +268,7 @@ local function find_objection(c, event)
   if error_texts.is_time_limit(event) then
     return nil
   end
-  if error_texts.is_programming_error(event) then
+  if is_programming_error(c, event) then
     return PROGRAMMING_OBJECTION
   end
   if not runs_again(c, event) then
@@ -332,7 +351,7 @@ end
 local function list_errors(c)
   local errors = {}
   local latest = {}
-  for _, event in ipairs(assert(core.request("cluster_events", c.number, { name = "error" }))) do
+  for _, event in ipairs(list_events(c, "error")) do
     -- The app manager retries a failed main chunk by reloading it.
     if event.where == "reload" and latest[event.app .. "/main chunk"] then
       event.where = "main chunk"
@@ -379,9 +398,8 @@ function script_errors.wait_for_recovery(c)
 end
 
 local function find_faulty_callback(c)
-  local events = assert(core.request("cluster_events", c.number, { name = "callback_failed" }))
-  for _, event in ipairs(events) do
-    if error_texts.is_programming_error(event) and not matches_any(event.message, allowed[c]) then
+  for _, event in ipairs(list_events(c, "callback_failed")) do
+    if is_programming_error(c, event) and not matches_any(event.message, allowed[c]) then
       return event
     end
   end
@@ -418,7 +436,7 @@ function script_errors.collect(c)
     first_error = find_faulty_callback(c)
     first_objection = PROGRAMMING_OBJECTION
   end
-  if first_error and error_texts.is_programming_error(first_error) then
+  if first_error and is_programming_error(c, first_error) then
     core.notify "scenario_omit_clocks" -- Their offsets would distract from the mistake.
   end
   return first_error ~= nil

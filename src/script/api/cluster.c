@@ -98,7 +98,7 @@ static int core_cluster_call(lua_State *L)
     buffer_close(&params);
     /* A payload can be too large by chance, but one that cannot be encoded is a programming error. */
     return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
-                                : luaL_error(L, "%s", errmsg.text);
+                                : report_usage_error(L, errmsg.text);
 }
 
 /* ---- handlers -------------------------------------------------------------------------------- */

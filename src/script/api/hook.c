@@ -420,7 +420,7 @@ static int core_emit(lua_State *L)
     }
     buffer_close(&fields);
     if (err != ERR_OK) {
-        return luaL_error(L, "%s", errmsg.text);
+        return report_usage_error(L, errmsg.text);
     }
     return 0;
 }

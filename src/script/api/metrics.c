@@ -6,6 +6,7 @@
 
 #include "script/api/api.h"
 #include "script/core/metric.h"
+#include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/tasks/task.h"
 
@@ -138,7 +139,7 @@ static int open_metric(lua_State *L, enum metrics_kind kind, uint64_t holder)
     luaL_setmetatable(L, types[kind]);
     struct errmsg errmsg = {""};
     if (metric_open(thread_app(L), &spec, handle, &errmsg) != ERR_OK) {
-        return luaL_error(L, "%s", errmsg.text);
+        return report_usage_error(L, errmsg.text);
     }
     return 1;
 }

@@ -16,7 +16,7 @@ static int msgpack_encode(lua_State *L)
     /* The collector does not see the size of the buffer, so free it when this call ends. */
     lua_toclose(L, -1);
     if (value_encode_large(L, 1, thread_app(L)->memory.limit_bytes, value, &errmsg) != ERR_OK) {
-        return luaL_error(L, "%s", errmsg.text);
+        return report_usage_error(L, errmsg.text);
     }
     lua_pushlstring(L, (const char *)value->data, value->size);
     return 1;

@@ -8,6 +8,7 @@
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
 #include "script/core/secrets.h"
+#include "script/core/thread.h"
 #include "script/hooks/hook.h"
 #include "wire/reason.h"
 #include "wire/writer.h"
@@ -110,12 +111,28 @@ static int find_script_level(lua_State *L)
     return level;
 }
 
+/* Passes an error to the observer of a simulation, as the event with this name. */
+static void observe(const struct app *app, const char *name, const struct uncaught *e)
+{
+    const struct script_options *options = &app->host->options;
+    if (!options->simulated || options->observer.event == NULL) {
+        return;
+    }
+    struct buffer fields = {0};
+    report_write_uncaught(&fields, app, e);
+    options->observer.event(options->observer.ctx, name, app->host->view.term,
+                            buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
 int report_usage_error(lua_State *L, const char *message)
 {
     luaL_checkstack(L, 3, NULL);
     luaL_where(L, find_script_level(L));
     lua_pushstring(L, message);
     lua_concat(L, 2);
+    const struct uncaught e = {.where = "", .message = lua_tostring(L, -1), .traceback = ""};
+    observe(thread_app(L), "usage_error", &e);
     return lua_error(L);
 }
 
@@ -275,16 +292,8 @@ void report_write_uncaught(struct buffer *out, const struct app *app, const stru
 void report_observe_failure(const struct app *app, const char *where, const char *message,
                             const char *traceback)
 {
-    const struct script_options *options = &app->host->options;
-    if (!options->simulated || options->observer.event == NULL) {
-        return;
-    }
     const struct uncaught e = {.where = where, .message = message, .traceback = traceback};
-    struct buffer fields = {0};
-    report_write_uncaught(&fields, app, &e);
-    options->observer.event(options->observer.ctx, "callback_failed", app->host->view.term,
-                            buffer_bytes(&fields));
-    buffer_close(&fields);
+    observe(app, "callback_failed", &e);
 }
 
 /* The limit is needed because a user can make a faulty handler fail with every request. */

@@ -25,8 +25,8 @@ int report_fail_reply(lua_State *L, enum err code, const char *message);
 void report_set_reason(lua_State *L, const char *reason);
 /* Raises an error object. Does not return. */
 int report_raise(lua_State *L, enum err code, const char *message);
-/* Raises a usage error attributed to the calling script line, skipping built-in modules. Does not
- * return. */
+/* Raises a usage error attributed to the calling script line, skipping built-in modules. The
+ * observer of a simulation receives it as the event "usage_error". Does not return. */
 int report_usage_error(lua_State *L, const char *message);
 /* Returns the code of the error object at index, or ERR_COUNT for any other value. Stack: [-0,
  * +0]. */

@@ -57,6 +57,7 @@ end)
 
 t.it("a command that spins, hangs or returns a function does not fail the app [slow]", function()
   local _ <close>, node = start()
+  node.cluster:allow_errors "cannot encode a function"
   for body, pattern in pairs {
     ["while true do end"] = "CPU time limit",
     ["mk.task.event():wait()"] = "^timeout",

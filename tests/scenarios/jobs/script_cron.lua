@@ -283,6 +283,7 @@ t.describe("cron, when a run fails,", function()
     local c <close> =
       cron.cluster(mode, { { name = "a", schedule = "0 * * * *", argv = { "job", "a\0b" } } })
     cron.set_clocks(c, "2024-01-01 11:50")
+    c:allow_errors "without NUL bytes"
     c:start()
     c:run_for(20 * MINUTE)
     t.eq(cron.runs(c, "a")[1].state, "failed")

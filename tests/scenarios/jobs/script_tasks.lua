@@ -92,6 +92,7 @@ t.describe("tasks", function()
 
   t.it("fail if their result is too large or too deeply nested to be stored [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
+    c:allow_errors "nested too deeply"
     tasks.start(c)
     local large = tasks.submit(c, { kind = "result", args = { bytes = 65536 } })
     t.match(tasks.wait(c, large, "failed").error, "result exceeds 65536 bytes")
