@@ -489,6 +489,7 @@ class ScriptErrors(ScriptTest):
             ),
         ):
             self.assertRegex(self.search_hook(call, mocks, 1), "pay.lua:2: .* not succeeded in any")
+        self.assertIn("has no such server", self.search_hook(post, "", 1))
         self.search_hook(post, missing + " c:allow_errors '404'", 0)
         self.search_hook('mk.http.post "http://pager/"', missing, 0)
 

@@ -271,6 +271,10 @@ local function find_objection(c, event)
   if is_programming_error(c, event) then
     return PROGRAMMING_OBJECTION
   end
+  local is_schedule = core.config().is_search ~= nil -- in a search, or with --schedule
+  if is_schedule and event.message:find "the scenario has no such " then
+    return "This call can never succeed. "
+  end
   if not runs_again(c, event) then
     return "Nothing runs this code again. "
   end
