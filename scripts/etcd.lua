@@ -58,7 +58,7 @@ end
 ---@field [integer] string Paths in the JSON gateway.
 ---@field unary? fun(request: table, req: table): table|function A handler that must wait for a long time
 ---  returns a function that does so and returns the response. The call then has the limits of a stream.
----@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a scope of its own.
+---@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a separate scope.
 ---@field open? fun(stream: etcd.Stream) Runs before `stream`, and before the client's later calls start.
 ---@field is_renewal? boolean Whether the stream renews leases. It may use reserved capacity, and in the JSON
 ---  gateway it has an ordinary response.
@@ -145,8 +145,8 @@ mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
 -- The health is read with the script's permissions, because probes have no token.
 mk.http.route("GRPC", "/grpc.health.v1.Health/:method", serve_grpc, { permission = "public" })
 
--- A user's requests are queued per route. Renewals must not wait behind writes, so they have routes of their
--- own, in both protocols.
+-- A user's requests are queued per route. Renewals must not wait behind writes, so they have separate routes,
+-- in both protocols.
 local KEEP_ALIVE = methods["Lease/LeaseKeepAlive"]
 mk.http.route("GRPC", "/etcdserverpb.Lease/LeaseKeepAlive", function(req)
   return grpc.serve(KEEP_ALIVE, req)

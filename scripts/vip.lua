@@ -32,7 +32,7 @@ mk.config.declare({
   local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" },
 })
 
--- Turns the settings of an address into those of a group, in place, and starts that group.
+-- Turns the settings of an address into the settings of a group, in place, and starts that group.
 local function start(entry)
   entry.name = address.parse(entry.address).ip
   entry.addresses = { { address = entry.address, interface = entry.interface } }

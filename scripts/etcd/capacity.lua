@@ -58,8 +58,8 @@ function Claim:add(units)
   core.call_atomic(resize, self, self.units + units)
 end
 
---- Returns whether the user may allocate more. It must hold less than twice what remains free, so one user
---- gets two thirds: of 900 units, it can take 600, at which point 300 are free.
+--- Returns whether the user may allocate more. It must hold less than twice the remaining free capacity, so
+--- one user gets two thirds: of 900 units, it can take 600, at which point 300 are free.
 ---@param user string? nil for clients that need no token.
 ---@param is_renewal? boolean Whether the capacity is needed to renew leases.
 function capacity.has_room(user, is_renewal)

@@ -40,7 +40,7 @@ local function decode(type_name, bytes)
   )
 end
 
--- Returns the headers or trailers for an error. A denied client that has no user is told to authenticate.
+-- Returns the headers or trailers for an error. A denied client that has no user is asked to authenticate.
 local function status_of(err, req)
   if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = req.has_token and INVALID_TOKEN or messages.NO_USER

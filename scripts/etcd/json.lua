@@ -222,7 +222,7 @@ local function open_stream(method, req)
   end
 end
 
--- Returns the HTTP response for a gRPC error. A denied client that has no user is told to authenticate.
+-- Returns the HTTP response for a gRPC error. A denied client that has no user is asked to authenticate.
 local function error_response(err, req)
   if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = messages.NO_USER

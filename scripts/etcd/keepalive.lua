@@ -15,7 +15,7 @@ local keepalive = {}
 
 local BATCH_IDS_MAX = 1024 -- the limit of the request renew_leases
 local BATCHES_MAX = 16
-local SMALL_BATCH_IDS = 32 -- A larger batch needs capacity in addition to that of the stream.
+local SMALL_BATCH_IDS = 32 -- A larger batch needs capacity in addition to the stream's capacity.
 local LARGE_BATCH_UNITS = 40
 local MAY_COMBINE <const> = true -- several leases may share a log entry
 local FOR_RENEWAL <const> = true -- may use the capacity that is reserved for renewals

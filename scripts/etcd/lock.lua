@@ -158,7 +158,7 @@ local function take_ownership(place, opts)
 end
 
 -- Finds the key directly ahead of a place, as lock.find() does. check_place() must have set place.created.
--- A local read is sufficient, because no key can join ahead of one that the node has applied.
+-- A local read is sufficient, because no key can join ahead of a key that the node has applied.
 local function find_predecessor(place)
   return lock.find({
     prefix = place.prefix,

@@ -152,7 +152,7 @@ end
 
 local texts_by_task = setmetatable({}, { __mode = "k" }) -- the buffers that to_json() has created
 
--- Frees the JSON texts that the current task has converted, including those that it did not encode.
+-- Frees the JSON texts that the current task has converted, including texts that it did not encode.
 function messages.release_texts()
   if not next(texts_by_task) then
     return

@@ -315,7 +315,7 @@ end
 local function build_response(self, request, result)
   if self.has_writes then
     self.req.committed_at = result.index
-    self.revision = result.index - 1 -- The index is that of the transaction's own log entry.
+    self.revision = result.index - 1 -- The index refers to the transaction's own log entry.
   else
     self.revision = result.index
   end
@@ -324,8 +324,8 @@ local function build_response(self, request, result)
   return response
 end
 
--- Returns the response, or nil and the error of the kv transaction. Raises all other errors, including that
--- of an "abort" operation.
+-- Returns the response, or nil and the error of the kv transaction. Raises all other errors, including the
+-- error of an "abort" operation.
 local function try_execute(request, req, is_inline)
   local self <close> = setmetatable({
     req = req,

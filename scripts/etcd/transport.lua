@@ -324,7 +324,7 @@ function transport.call(method, req, decode, frame)
   if encoded then
     return encoded
   end
-  -- The wait has the limits of a stream. Unlike a stream, it sends no HTTP status until it has ended,
+  -- The wait has the limits of a stream. Unlike a stream, it sends no HTTP status until it ends,
   -- because a client may take an early status for success.
   messages.check(core.http_defer())
   return transport.collect_stream(waiting_method, req, NO_REQUESTS, frame)

@@ -1,8 +1,8 @@
 -- The etcd Watch API. Multiple watches can share one stream.
 --
--- A *session* is the state of one stream, and a *watcher* that of one watch. A watcher reads *changes* from
--- its *feed*, an mk.kv.watch, and sends them as etcd *events*, in the order of their revisions and without
--- omitting any. The feed yields a *gap* in place of changes that have left the node's history.
+-- A *session* is the state of one stream, and a *watcher* is the state of one watch. A watcher reads
+-- *changes* from its *feed*, an mk.kv.watch, and sends them as etcd *events*, in the order of their revisions
+-- and without omitting any. The feed yields a *gap* in place of changes that have left the node's history.
 --
 -- The stream's main task handles the requests in order, and another task reports progress. The events of a
 -- revision take one of three paths. The first handles every case, and the others are only shortcuts:
@@ -507,7 +507,7 @@ local function new_watcher(session, request)
   }
 end
 
--- Completes a new watcher, announces it to the client, and starts its task and those that it needs.
+-- Completes a new watcher, announces it to the client, and starts its task and the tasks that it needs.
 local function start_watcher(session, watcher)
   local stream = session.stream
   local request = watcher.request

@@ -18,7 +18,7 @@ local rejected = mk.metrics.counter(
 ---@field prefix string
 ---@field limit integer Number of records to keep.
 ---@field next_log_ms number Earliest time at which another rejection is logged.
----@field suppressed integer? Rejections since the last one that was logged.
+---@field suppressed integer? Rejections since the last logged rejection.
 local DeadLetters = {}
 DeadLetters.__index = DeadLetters
 
@@ -53,7 +53,7 @@ local function to_record(event, reason)
   return record
 end
 
--- Logs at most one rejection per LOG_INTERVAL_MS, with the number of those that were not logged.
+-- Logs at most one rejection per LOG_INTERVAL_MS, with the number of rejections that were not logged.
 function DeadLetters:log_rejection(event, reason, key)
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
@@ -67,7 +67,7 @@ function DeadLetters:log_rejection(event, reason, key)
   end
 end
 
--- Deletes up to DELETE_MAX of the records beyond the limit. `options` are those of mk.kv.txn.
+-- Deletes up to DELETE_MAX of the records beyond the limit. `options` are as in mk.kv.txn.
 function DeadLetters:remove_oldest(options)
   local items = assert(mk.kv.list(self.prefix, { keys_only = true }))
   local ops = {}

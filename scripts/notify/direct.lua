@@ -163,7 +163,7 @@ function direct.report_problems(settings)
   local send = new_sender(settings)
   local notes = find_notes(settings)
   local active = {} -- set of the codes of the urgent problems
-  local ended -- a task event for the current incident, set when the last of them has ended
+  local ended -- a task event for the current incident, set when the last of them has finished
   local reports = {} -- by code, the task that owns its note
 
   -- Retries incidents.hand_over() until the leader has taken over, and then removes the note.

@@ -165,7 +165,7 @@ function Outbox:commit(ops)
       for i, op in ipairs(ops) do
         if op.op == "set" and op.key ~= self.keys.trimmed then
           self:cache(op.key, op.value, done.results[i].version)
-        else -- The operation deletes an event, or its key is not that of an event.
+        else -- The operation deletes an event, or its key is not an event key.
           self.items[op.key] = nil
         end
       end

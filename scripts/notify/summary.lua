@@ -79,7 +79,7 @@ local function list_lines(parts)
 end
 
 -- Appends up to LINES_MAX lines of a group, and counts the rest. The alarms that have ended come last, so
--- that they cannot displace one that still needs a person.
+-- that they cannot displace an alarm that still needs a person.
 local function append_group(lines, group, noun)
   local all = table.move(group.ended, 1, #group.ended, #group.open + 1, group.open)
   table.move(all, 1, math.min(#all, LINES_MAX), #lines + 1, lines)

@@ -1,4 +1,4 @@
--- A long-running program that answers each request with one line. It stands in for a command that a task
+-- A long-running program that answers each request with one line. It replaces a command that a task
 -- repeats often, because starting a supervised process costs far more than a request.
 --
 -- It is only an optimization. After any failure, the caller runs the command, which also explains the error.

@@ -195,7 +195,7 @@ local function inspect_units(group)
   local could_run_before = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
-  if not states and not group.states then -- After the first success, the previous states stand in.
+  if not states and not group.states then -- After the first success, the previous states are used instead.
     return err
   end
   if states then

@@ -234,8 +234,8 @@ local function supervise_units(group, started)
   end)
 end
 
--- Starts the parts or adopts those that are running. Returns when an operator has ordered maintenance, and
--- service.maintenance has marked the group so that no cleanup stops them.
+-- Starts the parts or adopts the parts that are running. Returns when an operator has ordered maintenance,
+-- and service.maintenance has marked the group so that no cleanup stops them.
 local function run_managed(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)

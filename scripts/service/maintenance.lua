@@ -47,7 +47,7 @@ local parts = require "service.parts"
 local systemd = require "service.systemd"
 
 local RETRY_MS = 200
-local UNREADABLE_MS = 3000 -- time for which other hosts wait for one that cannot read its file
+local UNREADABLE_MS = 3000 -- time for which other hosts wait for a host that cannot read its file
 local CLAIM_MS = 5000 -- time for the pinned host to take the singleton, in addition to its health checks
 
 -- Arguments of delete_pin() and pin_here().

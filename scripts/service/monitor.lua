@@ -164,7 +164,7 @@ local function clear_settled_cleanup(group)
   group.last_held = nil
 end
 
--- Returns the problems of all groups for mk.health.monitor. Also clears those of old cleanup commands.
+-- Returns the problems of all groups for mk.health.monitor. Also clears the problems of old cleanup commands.
 local function list_problems()
   local problems = {}
   for group in pairs(watched) do

@@ -70,7 +70,7 @@ function orders.has_complete_pin(group)
   return pin and pin.is_complete
 end
 
---- Returns the pins of all services by name, including those that are no longer configured.
+--- Returns the pins of all services by name, including services that are no longer configured.
 function orders.list_pins()
   local pins = {}
   for key in pairs(records) do
@@ -112,7 +112,7 @@ function orders.format_parts(entry)
   return table.concat(words, " ")
 end
 
---- Returns true if the app has started with other parts than those that are pinned to this host.
+--- Returns true if the app has started with parts other than the parts pinned to this host.
 function orders.has_other_parts(group)
   return orders.is_pinned_here(group) and orders.get_pin(group).parts ~= orders.format_parts(group)
 end

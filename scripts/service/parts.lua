@@ -6,8 +6,8 @@
 --   * A part can be a *leftover*, which has survived a crash or has run since before the deployment. Each
 --     node stops its leftovers, and the holder of a new group waits until the units among them have stopped.
 --
--- The parts of an unmanaged group are not leftovers, nor are those of a group that this node has kept (see
--- service.holder). Unless noted, functions return a true value, or nil and a message.
+-- The parts of an unmanaged group are not leftovers, nor are the parts of a group that this node has kept
+-- (see service.holder). Unless noted, functions return a true value, or nil and a message.
 --
 -- service.group and service.maintenance define the other terms.
 local mk = require "moonkeeper"
@@ -164,7 +164,7 @@ local function try_lock(group, held, locks)
   return mk.kv.txn(ops, { compare = compare, reserve = true })
 end
 
---- Locks all parts under the singleton's lease, except those that are pinned to this host, and calls
+--- Locks all parts under the singleton's lease, except the parts pinned to this host, and calls
 --- on_wait() whenever one is in use. Returns false if the lease must be given up, because the outcome is
 --- unknown, a mount has just been kept, or the group is unmanaged elsewhere.
 function parts.lock(group, held, on_wait)
@@ -232,7 +232,7 @@ function parts.remove_stale_address(vip, group)
     return true -- The host does not have the address.
   end
   local has_lifetime = description:find " dynamic "
-  -- The lock may be that of a previous process, but then the address's lifetime is about to end.
+  -- The lock may belong to a previous process, but then the address's lifetime is about to end.
   if has_lifetime and may_be_owner(address_key(vip), me) then
     return true
   end

@@ -9,7 +9,7 @@
 --   2. admit(), before a new group stops units that ran without moonkeeper. Every host checks all of its
 --      groups. This also covers the first deployment of the app, and settings that differ between hosts.
 --   3. restore(), whenever a group is removed or inspects its host. If the version has been rejected, this
---      brings back those units, and the *static* addresses: those that the host had without moonkeeper.
+--      brings back those units, and the *static* addresses, which the host had without moonkeeper.
 --
 -- A holder locks its units and then calls wait_if_rejected(), whereas stage 3 follows the rejection and waits
 -- until the units are unlocked. A restored unit therefore never overlaps a holder.
@@ -202,7 +202,7 @@ function rollout.validate(entries)
   previous_units = collect_managed_units()
 end
 
--- Returns this app's *kept* services by name: those that stay on a node after a failed unmount (see
+-- Returns this app's *kept* services by name: the services that stay on a node after a failed unmount (see
 -- service.holder). Each has that `node`, and its mounts in `remains`. Every node judges a version by all of
 -- them, because the node that has kept a service may be restarting.
 local function list_own_kept()
@@ -293,7 +293,7 @@ local function adopt_parts(group, trial, states)
   end
 end
 
--- If this host cannot run the group, keeps rejecting the version until its trial has ended.
+-- If this host cannot run the group, keeps rejecting the version until its trial ends.
 -- A deployment with --trial 0 is not rejected.
 local function reject_if_unusable(group, states)
   local reason = check.find_setup_error(group, states)
@@ -321,7 +321,7 @@ local function reject_if_abandoned(group, trial)
 end
 
 --- Rejects the version on trial, even with --trial 0, if this host has kept the group and is unhealthy for
---- it. Runs until the group is no longer kept or the trial has ended.
+--- it. Runs until the group is no longer kept or the trial ends.
 function rollout.watch_kept(group)
   while parts.is_kept(group) do
     local trial = mk.health.trial()

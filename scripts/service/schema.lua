@@ -5,7 +5,7 @@ local address = require "service.address"
 local probe = require "service.probe"
 
 -- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
--- the minimums are higher than those of mk.singleton.
+-- the minimums are higher than the minimums of mk.singleton.
 local TTL_MIN_MS = mk.lease.scale(4000)
 local UNITS_TTL_MIN_MS = mk.lease.scale(6000)
 local NONEXCLUSIVE_TTL_MIN_MS = 1000

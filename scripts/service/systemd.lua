@@ -3,7 +3,7 @@
 --
 -- While a node holds a group, a transient unit, the lease unit, represents the lease in systemd. Its main
 -- process only sleeps, and the holder resets its watchdog timer after each lease renewal. When the lease unit
--- ends for any reason, systemd kills the units. No process of moonkeeper takes part in that.
+-- ends for any reason, systemd kills the units. No process of moonkeeper is involved in that.
 --
 -- The lease unit has one runtime directory for each unit, the unit's permit, without which the unit cannot
 -- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
@@ -281,7 +281,7 @@ function systemd.stop(group, timeout_ms, keeps_lease)
 end
 
 --- Verifies that the units have stopped. systemd considers a oneshot service stopped even if its stop command
---- has failed, in which case its effect remains. The result "signal" is that of an interrupted start.
+--- has failed, in which case its effect remains. The result "signal" indicates an interrupted start.
 function systemd.check_stopped(group)
   local states, err = systemd.observe(group)
   if not states then

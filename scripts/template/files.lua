@@ -1,8 +1,9 @@
 -- The files of a service on this host. They change as one: after a crash at any point, read() finds a
 -- complete set of destinations, and a complete set of last good contents. All functions raise errors.
 --
--- Each file that takes part in an update has an *undo file*, .NAME.mk-undo. It is either empty, or has a line
--- "mode=MODE" and the last good text; MODE is empty if there was no file. The undo files define the state:
+-- Each file that participates in an update has an *undo file*, .NAME.mk-undo. It is either empty, or has a
+-- line "mode=MODE" and the last good text; MODE is empty if there was no file. The undo files define the
+-- state:
 --
 --   State      Undo files            Meaning                                          Reached by
 --   settled    none                  The service uses the destinations.               commit()
@@ -260,7 +261,7 @@ function files.remove_note(set, name)
   end
 end
 
---- Returns the files that take part in an update: those with a new text, or with an unfinished update. New
+--- Returns the files that participate in an update: those with a new text, or with an unfinished update. New
 --- permissions cause no update, but are part of one, because its reload may depend on them.
 ---@return template.File[]
 function files.list_pending(set)

@@ -8,7 +8,7 @@
 --
 -- The state of a service is the outcome of its last update, and any of the last three can follow any other:
 --
---   starting   No update has ended yet.
+--   starting   No update has finished yet.
 --   current    The files are up to date, and the service uses them unless it is stopped.
 --   waiting    Another host keeps the turn.
 --   failing    The update has failed on this host.
@@ -161,7 +161,7 @@ end
 ---@param self template.Service
 local function retry_until_due(self, retrier)
   while true do
-    -- A failed reload imposes a pause of its own, which takes the place of the backoff.
+    -- A failed reload imposes its own pause, which takes the place of the backoff.
     local pause_ms = update.measure_pause_ms(self.progress)
     if pause_ms > 0 then
       wait_for_change(self, math.min(pause_ms, REPAIR_MS))

@@ -1,5 +1,5 @@
 -- The settings of bundled:template. Templates with the same account, and the same `unit` or `reload`, form
--- one service. A template with neither is a service of its own.
+-- one service. A template with neither is a separate service.
 local mk = require "moonkeeper"
 local language = require "template.language"
 
@@ -138,7 +138,7 @@ end
 ---@return template.Definition[]
 function settings.list_services(config)
   -- If a template has both `unit` and `reload`, other templates with only that `reload` belong to the same
-  -- unit. `aliases` maps their identity to that of the unit.
+  -- unit. `aliases` maps their identity to the unit's identity.
   local aliases = {}
   for _, spec in ipairs(config.templates) do
     if spec.unit and spec.reload then

@@ -1,5 +1,5 @@
--- One update of a service on this host. It starts from what is on disk, so the same steps handle a change, a
--- retry, a restart and a file that someone has edited:
+-- One update of a service on this host. It starts from the files on disk, so the same steps handle a change,
+-- a retry, a restart and a file that someone has edited:
 --
 --   reading -> [queued -> reading] -> checking -> writing -> reloading
 --
@@ -14,7 +14,7 @@
 --
 -- With unchanged files, the update still completes an earlier one whose reload failed or was interrupted.
 --
--- A `set` lists the files (template.File) that take part in the update, and template.files changes them as
+-- A `set` lists the files (template.File) that participate in the update, and template.files changes them as
 -- one. For services and the turn, see template.service and template.turn.
 local mk = require "moonkeeper"
 local failure = require "template.failure"
@@ -337,7 +337,7 @@ local function update_running(self, lock)
   end
   raise_if_paused(self)
   self.progress.step = "writing"
-  if not wants_new_text(set) then -- All that remains is to complete an earlier update.
+  if not wants_new_text(set) then -- The only remaining step is to complete an earlier update.
     files.restore(set)
     reload_present_files(self, set)
   elseif should_retry_in_place(self, set) then

@@ -21,7 +21,8 @@ struct operation {
     bool has_lease_or_keep_value;             /* can end with a lease, or keeps the old value */
 };
 
-/* What the operations of one kv command have revealed so far. A record is a control record. */
+/* Facts that the operations of one kv command have revealed so far. A record is a control
+ * record. */
 struct inspection {
     const struct user *user;
     int64_t wall_ms;

@@ -284,7 +284,7 @@ static enum err check_lease(const struct check *c)
     return writes ? ERR_OK : user_require(c->user, "write", (struct bytes){0}, c->errmsg);
 }
 
-/* What the permission for an operation must cover. */
+/* The scope that the permission for an operation must cover. */
 enum scope {
     SCOPE_KEY,
     SCOPE_NEW_KEY, /* a key that the state machine generates from a prefix */
@@ -346,7 +346,7 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
     }
     struct arguments a;
     enum err e = read_arguments(c, encoded, &a);
-    /* Any operation may carry a fence, which needs a permission of its own. */
+    /* Any operation may carry a fence, which needs a separate permission. */
     if (e == ERR_OK && is_present(a.at[FENCE])) {
         e = check_fence(c, a.at[FENCE]);
     }

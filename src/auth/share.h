@@ -3,7 +3,7 @@
  * The last eighth of the capacity is reserved for callers that are exempt from these limits. A user
  * may acquire more only while holding less than what remains free, and less than twice what remains
  * free outside the reserve. One user alone therefore gets half of the capacity and the next one a
- * quarter. Each further user gets two thirds of what is left, so something remains for the next.
+ * quarter. Each further user gets two thirds of the remainder, so something remains for the next.
  * All unauthenticated clients count as one user.
  *
  * Exempt callers are not counted; the owner of the resource enforces its overall limit. */

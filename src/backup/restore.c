@@ -62,9 +62,9 @@ static enum err lock_directory(const struct fs_port *fs, struct fs_file **lock,
     return err;
 }
 
-/* Removes snapshots that belong to other clusters, such as the one that a crash between steps 2
- * and 3 leaves behind. Takes the directory lock, because a running node may have just joined one of
- * those clusters. */
+/* Removes snapshots that belong to other clusters, such as the snapshot that a crash between steps
+ * 2 and 3 leaves behind. Takes the directory lock, because a running node may have just joined one
+ * of those clusters. */
 static enum err remove_stale_snapshots(const struct restore_env *env, struct errmsg *errmsg)
 {
     struct inspection *inspection;

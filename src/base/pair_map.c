@@ -6,7 +6,7 @@
 
 enum { GROUP_SIZE = 8, FIRST_CAPACITY = 1024 };
 
-/* Returns the slot at which the search for a key starts. The hash, whose multipliers are those of
+/* Returns the slot at which the search for a key starts. The hash, whose multipliers come from
  * splitmix64, selects a group of slots, and the low bits of key.a select the slot within it.
  * Consecutive keys therefore share cache lines. */
 static size_t home_slot(const struct pair_map *m, struct pair_key key)

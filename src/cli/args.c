@@ -17,7 +17,7 @@ enum { FLAGS_MAX = 48 };
 struct parser {
     struct cli *cli;
     const struct usage *usage;
-    struct flag flags[FLAGS_MAX]; /* those of the usage, followed by the global ones */
+    struct flag flags[FLAGS_MAX]; /* the usage's flags, followed by the global ones */
     size_t flags_count;
     bool is_given[FLAGS_MAX]; /* on the command line */
     const char *output, *timeout, *color, *keys, *token_file;

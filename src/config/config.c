@@ -186,7 +186,7 @@ static void add_advertised_peer(const struct config *c, const char *port, struct
         return;
     }
     /* The entry in members is better than the listen address if the latter is a wildcard, which
-     * nobody can dial, or if the entry is a name, which stays valid when the address changes. */
+     * cannot be dialed, or if the entry is a name, which stays valid when the address changes. */
     const struct config_member *self = find_self(c);
     const bool prefers_entry =
         self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));

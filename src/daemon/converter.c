@@ -32,7 +32,7 @@ struct job {
 struct converter {
     struct loop *loop;
     struct node *node;
-    struct disk_thread *thread; /* not the one that writes the log; NULL until first needed */
+    struct disk_thread *thread; /* not the thread that writes the log; NULL until first needed */
     LIST_HEAD(, job) jobs;
     atomic_bool closing; /* makes the thread skip the remaining jobs */
 };

@@ -471,7 +471,7 @@ static bool is_exposed_to_rebinding(const struct daemon_http *h, struct http_cal
 }
 
 /* Requires a known Host header where DNS rebinding is possible. Other requests may use any name,
- * such as that of a reverse proxy. Returns false if the request was rejected. */
+ * such as the name of a reverse proxy. Returns false if the request was rejected. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
     if (!is_exposed_to_rebinding(h, call) ||

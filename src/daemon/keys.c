@@ -108,8 +108,8 @@ static void add_first_names(const struct daemon_keys_options *o, const char *cur
 }
 
 /* Loads the key and creates its certificates. The DNS names of the default leaf must never change
- * (net/tls/key.h), so it gets the current addresses but the first names. Later names get leaves of
- * their own. */
+ * (net/tls/key.h), so it gets the current addresses but the first names. Later names get separate
+ * leaves. */
 static enum err certify_key(const struct daemon_keys_options *o, struct bytes pem,
                             struct tls_key **out, struct errmsg *errmsg)
 {

@@ -1,7 +1,7 @@
 /* Connects the node and its peer links, and wakes the guardian when the peers change.
  *
  * The node needs a transport when it is opened, but the links are opened later because they need
- * the node's ID. The node therefore gets a transport that forwards to that of the links. */
+ * the node's ID. The node therefore gets a transport that forwards to the links' transport. */
 #ifndef MK_DAEMON_PEERS_H
 #define MK_DAEMON_PEERS_H
 

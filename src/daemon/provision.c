@@ -155,7 +155,7 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
     }
     struct store_identity identity;
     enum err e = identity_read(posix_fs_port(fs), &identity, NULL);
-    /* An unreadable identity may be that of a member. One without a cluster ID is only left over
+    /* An unreadable identity may belong to a member. One without a cluster ID is only left over
      * from an attempt to join, which may be repeated. */
     const bool is_unreadable = e != ERR_OK && e != ERR_NOT_FOUND;
     const bool is_member = e == ERR_OK && identity.cluster_id != 0;

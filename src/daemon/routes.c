@@ -173,8 +173,8 @@ static void audit_credentials(const struct route_request *request)
     }
 }
 
-/* Credentials that match no user belong in the audit trail. A public route may accept tokens of its
- * own, so a token is recorded only if the script refuses it too; see send_response(). A script
+/* Credentials that match no user belong in the audit trail. A public route may accept its own
+ * tokens, so a token is recorded only if the script refuses it too; see send_response(). A script
  * cannot examine a certificate, so that is recorded at once. */
 static void audit_now_or_later(struct route_request *request)
 {
@@ -386,7 +386,8 @@ static void finish_response(struct route_request *request)
     }
 }
 
-/* What the script has stored in a request since the loop last looked. See struct route_request. */
+/* Output that the script has stored in a request since the loop last looked. See struct
+ * route_request. */
 struct script_output {
     bool done, wants_message, wants_deferral;
     struct buffer chunks;

@@ -174,7 +174,7 @@ static void sync_peers(struct guardian *g)
     exit_notices_set_peers(g->notices, targets, others);
 }
 
-/* Acts on what a ready node has published: notifies systemd and updates the peers. */
+/* Acts on the state that a ready node has published: notifies systemd and updates the peers. */
 static void poll_page(struct guardian *g)
 {
     if (g->node == 0 || !atomic_load(&g->page->ready)) {

@@ -11,8 +11,9 @@
 enum { COLLISIONS_KEYS_MIN = 32 };
 
 /* Estimates how many key comparisons it takes to insert the numeric keys of a map into a Lua table,
- * beyond those that well-distributed keys need. pairs is positioned at the first of count pairs.
- * The result depends only on the input, so it can decide the outcome of a replicated command. */
+ * beyond the comparisons that well-distributed keys need. pairs is positioned at the first of count
+ * pairs. The result depends only on the input, so it can decide the outcome of a replicated
+ * command. */
 uint64_t collisions_estimate(struct reader pairs, uint32_t count);
 
 #endif

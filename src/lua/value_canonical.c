@@ -40,8 +40,8 @@ struct canonical_pair {
     struct bytes value;
 };
 
-/* Orders by key. Among duplicates, the last occurrence sorts first, so that it is the one that
- * sort_pairs() keeps, as decoding into a Lua table would. */
+/* Orders by key. Among duplicates, the last occurrence sorts first, so that sort_pairs() keeps it,
+ * as decoding into a Lua table would. */
 static int compare_pairs(const void *a, const void *b)
 {
     const struct canonical_pair *x = a;

@@ -208,7 +208,7 @@ static int call_read_error(lua_State *L)
     return 0;
 }
 
-/* Returns the outcome of a call that has ended with this Lua status, and empties the stack. A failed
+/* Returns the outcome of a call that ended with this Lua status, and empties the stack. A failed
  * allocation takes precedence over all other outcomes, because other nodes may not have had it. */
 static enum err finish_call(struct machines *m, struct frame *frame, int status)
 {

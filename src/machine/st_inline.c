@@ -73,7 +73,7 @@ static bool merge_next(struct merge_iterator *merge, struct value_key *key, stru
             st_elements_next(&merge->elements, &merge->next_key, &merge->next_value);
     }
     if (!merge->merged) {
-        /* After the last element, the update is all that remains. */
+        /* After the last element, only the update remains. */
         int order = merge->has_lookahead ? value_key_compare(merge->key, &merge->next_key) : -1;
         if (order == 0) {
             merge->has_lookahead = false; /* The update replaces this element. */

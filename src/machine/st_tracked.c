@@ -467,7 +467,7 @@ static enum err write_attached(lua_State *L, struct merge *merge)
         }
         value_key_push(L, &key);
         /* The stored bytes are outdated if the occupant was assigned, and may be outdated if it has
-         * slots of its own. */
+         * its own slots. */
         if (push_slot(L, TABLE, KEY) &&
             (!is_stored_at(L, OCCUPANT, p, &key) || has_slots(L, OCCUPANT))) {
             e = value_write(w, OCCUPANT);

@@ -206,7 +206,7 @@ static bool find_entry(struct st_tree *t, struct bytes path, size_t *entry_key_b
     }
     size_t ends[PATH_ENDS_MAX];
     /* Try the ancestors from the parent upward, except the root, which has no entry. Only the first
-     * one that has an entry can contain the path. */
+     * ancestor that has an entry can contain the path. */
     for (size_t i = path_ends(t, path, ends); i-- > 1;) {
         if (state_get(t->state, bytes_of(path.data, ends[i]), value)) {
             *entry_key_bytes = ends[i];

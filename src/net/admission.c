@@ -34,7 +34,7 @@ struct admission_source {
     struct socket_address address;
     struct admission_queue *queue;
     TAILQ_HEAD(, applicant) all;           /* oldest first */
-    TAILQ_HEAD(, applicant) waiting;       /* those that have requested a step */
+    TAILQ_HEAD(, applicant) waiting;       /* sources that have requested a step */
     TAILQ_ENTRY(admission_source) in_line; /* linked while an applicant is waiting */
     size_t unserved_count; /* applicants that are not being served; see applicant_report() */
     size_t charged_bytes;

@@ -72,7 +72,7 @@ static bool describe_interface(const char *name, const union ip_address *ip, str
     return true;
 }
 
-/* Broadcasts a gratuitous request, which is one that asks for the address of its own sender. */
+/* Broadcasts a gratuitous request, which asks for the address of its own sender. */
 static bool send_arp(int fd, const struct sockaddr_ll *link, const struct sockaddr_in *ip)
 {
     struct ether_arp request = {.ea_hdr = {.ar_hrd = htons(ARPHRD_ETHER),

@@ -21,7 +21,7 @@ struct endpoint {
     uint16_t port;       /* network order */
 };
 
-/* Returns false if the address is not that of a TCP endpoint. */
+/* Returns false if the address does not belong to a TCP endpoint. */
 static bool endpoint_from_sockaddr(const struct sockaddr_storage *from, struct endpoint *out)
 {
     *out = (struct endpoint){.family = from->ss_family};

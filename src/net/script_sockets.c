@@ -47,7 +47,8 @@ enum state {
 
 /* The script thread creates a socket, and gives it up by queuing it in port_close(). The socket
  * thread frees it once it is neither in the queue nor in a lookup, in process_queue() or in the
- * lookup's callback. script_sockets_free() frees those that remain when the thread has stopped. */
+ * lookup's callback. script_sockets_free() frees the sockets that remain when the thread has
+ * stopped. */
 struct app_socket {
     struct script_sockets *all;
     struct address address;

@@ -49,7 +49,7 @@ static void add_noop_to_log(struct node *n, const struct raft_event *event)
 {
     struct entry noop = {.kind = ENTRY_NOOP};
     /* Use the time of the event, not the clock, so that the entry's cluster time does not exceed
-     * that of the messages of this step. */
+     * the cluster time of this step's messages. */
     node_stamp_entry(n, event->now_us, &noop);
     struct buffer body = {0};
     entry_encode(&noop, &body);
@@ -182,7 +182,7 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     }
 }
 
-/* Sets the incarnation of a proof to the one that its secret belongs to. */
+/* Sets the incarnation of a proof to the incarnation that its secret belongs to. */
 static void hash_exit_proof(struct raft_exit_proof *proof)
 {
     exit_proof_hash_secret(proof->secret, proof->incarnation.hash);
@@ -227,7 +227,7 @@ static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation
         return true; /* The leader retransmits the entries. */
     }
     /* A vote request can carry an exit proof. An incarnation's hash is public, so only the secret
-     * proves the exit, and the hash in the message is replaced by that of the secret. */
+     * proves the exit, and the hash in the message is replaced by the hash of the secret. */
     if (m->type == RAFT_MESSAGE_VOTE && m->vote.exit_proof.node_id != 0) {
         hash_exit_proof(&m->vote.exit_proof);
     }

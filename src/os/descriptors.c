@@ -44,7 +44,8 @@ struct descriptors descriptors_allocate(uint32_t clients_wanted, uint32_t http_w
         d.clients = min_u32(d.clients, limit * CLIENTS_SHARE / 16);
         d.accepted = min_u32(d.accepted, limit * ACCEPTED_SHARE / 16);
         d.sockets = min_u32(d.sockets, limit * SOCKETS_SHARE / 16);
-        /* HTTP connections may use all that the others leave, if that is more than their share. */
+        /* HTTP connections may use all descriptors that the others leave, if that is more than
+         * their share. */
         const uint32_t others = d.clients + d.accepted + d.sockets + OWN_MAX;
         const uint32_t share = limit * HTTP_SHARE / 16;
         d.http = min_u32(d.http, limit > others + share ? limit - others : share);

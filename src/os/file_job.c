@@ -165,7 +165,8 @@ static enum err sync_parent(char *full_path)
 }
 
 /* Creates the missing directories of a relative path, including the base directory. The parents of
- * an absolute path must exist, as must those of a link that resolve_path() has followed out of dir. */
+ * an absolute path must exist, as must the parents of a link that resolve_path() has followed out
+ * of dir. */
 static enum err make_dirs(const char *dir, const struct job *job, char *full_path)
 {
     const bool is_below_dir = job->path[0] != '/' && strncmp(full_path, dir, strlen(dir)) == 0;

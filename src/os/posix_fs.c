@@ -398,7 +398,7 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     if (err != ERR_OK) {
         return err;
     }
-    err = open_directory(fs, dir, &directory); /* read_names() consumes a descriptor of its own. */
+    err = open_directory(fs, dir, &directory); /* read_names() consumes a separate descriptor. */
     if (err != ERR_OK) {
         return err;
     }

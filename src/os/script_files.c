@@ -109,7 +109,7 @@ static struct job *wait_for_job(struct lane *lane)
     return TAILQ_FIRST(&lane->jobs);
 }
 
-/* Passes the job to read_now() or the reply thread, which then frees it. Frees it here if nobody
+/* Passes the job to read_now() or the reply thread, which then frees it. Frees it here if no caller
  * waits for its outcome any longer. The caller holds the lock. */
 static void finish_job(struct lane *lane, struct job *job)
 {

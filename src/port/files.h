@@ -80,7 +80,7 @@ struct files_port {
     void (*submit)(void *ctx, uint64_t call, const struct files_request *request);
     /* Returns the result of read(request->path), for a caller that cannot yield. `out` must be empty,
      * and request->app must be a name that submit() does not get. Fails with TIMEOUT after at most a
-     * second, and then at once for that name until the read has ended. May be NULL. */
+     * second, and then at once for that name until the read completes. May be NULL. */
     enum err (*read_now)(void *ctx, const struct files_request *request, files_reader *read,
                          struct buffer *out, struct errmsg *errmsg);
 };

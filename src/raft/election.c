@@ -249,7 +249,7 @@ void election_tick(struct raft *r)
 void election_allow_for_disk(struct raft *r, uint64_t took_us)
 {
     uint64_t due_us = r->now_us + 2 * min_u64(took_us, r->options.disk_timeout_us);
-    /* A vote without a known leader means that this node takes part in an election. */
+    /* A vote without a known leader means that this node participates in an election. */
     if (r->leader == 0 && r->vote != 0 && due_us > r->election_due_us) {
         r->election_due_us = due_us;
     }
@@ -477,7 +477,7 @@ void election_receive_vote(struct raft *r, const struct raft_message *m)
     }
     const struct raft_exit_proof *proof = &m->vote.exit_proof;
     if (proof->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {
-        /* This node has restarted and may be the only one whose log is recent enough to win an
+        /* This node has restarted and may be the only node whose log is recent enough to win an
          * election. It cannot verify the proof, so it accepts a proof from a member but not from an
          * unauthenticated exit notice. */
         r->exit_proof = *proof;

@@ -85,7 +85,7 @@ static void check_role(const struct raft *r)
         ASSERT(!membership_can_campaign(r));
         break;
     }
-    /* The remaining assertions hold in every role but that of the leader. */
+    /* The remaining assertions hold in every role except leader. */
     ASSERT(r->leader != r->options.self);
     ASSERT(r->lead.reads_count == 0);
     ASSERT(r->lead.transfer_target == 0);

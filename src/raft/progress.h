@@ -25,7 +25,7 @@ struct progress {
 };
 
 struct progress_limits {
-    /* Limits on what is in flight in replicate mode. */
+    /* Limits on the data in flight in replicate mode. */
     uint32_t window_entries;
     uint32_t window_bytes;
     /* Limits on one append. An entry that exceeds a limit on bytes is sent by itself. */

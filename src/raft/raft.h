@@ -40,7 +40,7 @@ struct raft_pos {
 
 #define RAFT_POS_MAX ((struct raft_pos){.index = UINT64_MAX, .term = UINT64_MAX})
 
-/* Returns true if a log that ends at a is less up to date than one that ends at b (§5.4.1). */
+/* Returns true if a log that ends at a is less up to date than a log that ends at b (§5.4.1). */
 static inline bool raft_pos_before(struct raft_pos a, struct raft_pos b)
 {
     return a.term < b.term || (a.term == b.term && a.index < b.index);

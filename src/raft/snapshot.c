@@ -93,7 +93,7 @@ static void send_reply(struct raft *r, struct raft_install_snapshot_reply reply)
     outbox_send(r, RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY, r->leader)->install_snapshot_reply = reply;
 }
 
-/* Returns true if the incoming snapshot is the one that ends at last. */
+/* Returns true if the incoming snapshot ends at last. */
 static bool is_receiving(const struct raft *r, struct raft_pos last)
 {
     return last.index != 0 && last.index == r->installing.last.index &&

@@ -152,7 +152,7 @@ raft_index trail_fit(const struct trail *t, raft_index lo, raft_index hi, uint64
     if (trail_bytes(t, lo, hi) <= size_bytes) {
         return hi;
     }
-    /* Binary search between an end that is acceptable and one that exceeds the size. */
+    /* Binary search between an end that is acceptable and an end that exceeds the size. */
     raft_index fits = lo + 1; /* Always include the first entry. */
     raft_index over = hi;
     while (over - fits > 1) {

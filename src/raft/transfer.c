@@ -55,8 +55,8 @@ void transfer_advance(struct raft *r)
     }
     const struct peer *target = raft_peer(r, r->lead.transfer_target);
     ASSERT(target != NULL); /* check_proposal() blocks membership changes during a transfer. */
-    /* Do not release the lease for a target that cannot win: one that is unresponsive, or that
-     * lacks entries. */
+    /* Do not release the lease for a target that cannot win because it is unresponsive or lacks
+     * entries. */
     bool unresponsive = r->now_us - target->last_contact_us >= r->options.election_min_us;
     if (r->lead.transfer_sent || unresponsive || target->progress.match != r->trail.last) {
         return;

@@ -36,7 +36,7 @@ void link_rules_delay(struct link_rules *r, const struct target_delay *rule);
 void link_rules_heal(struct link_rules *r);
 
 /* Delivery parameters of a frame. Order is preserved within each stream. Stream 0 has the frames
- * with the baseline latency, and stream i + 1 those that delays[i] always delays. */
+ * with the baseline latency, and stream i + 1 has the frames that delays[i] always delays. */
 struct link_delivery {
     uint64_t delay_us;
     int stream; /* LINK_UNORDERED allows reordering */

@@ -15,7 +15,7 @@ static struct check_match *find_check(const struct matches *m, struct bytes name
     return NULL;
 }
 
-/* Merges one run's report of a check. Of all messages, the one that sorts first is kept, so the
+/* Merges one run's report of a check. The message that sorts first is kept, so the
  * order of the runs does not matter. A match has an empty message, which precedes all others. */
 static void add_check(struct matches *m, struct reader *r)
 {

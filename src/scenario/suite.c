@@ -295,7 +295,7 @@ static void keep_exploration(struct suite_case *c, const struct scenario_result 
     }
 }
 
-/* Reports tests in their order, up to the first one that still has runs or needs a search. */
+/* Reports tests in their order, up to the first test that still has runs or needs a search. */
 static void report_finished_cases(struct runner *r)
 {
     for (; r->reported < r->suite->cases_count; r->reported++) {

@@ -151,7 +151,7 @@ static void exclude_range(struct test_history *h, struct bytes args)
 static void exclude_operations(struct test_history *h, struct bytes ops);
 
 /* Excludes all keys that a command or transaction operation may modify. The fields of the arguments
- * tell which keys those are: a single key, those of a transaction's operations, or a range.
+ * tell which keys those are: a single key, the keys of a transaction's operations, or a range.
  * An operation with none of these fields, such as abort, modifies nothing. */
 static void exclude_affected_keys(struct test_history *h, struct bytes args)
 {

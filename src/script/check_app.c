@@ -130,7 +130,7 @@ static const struct files_port no_files = {.submit = stub_files_submit};
 
 /* ---- main chunk ------------------------------------------------------------------------------ */
 
-/* Returns NULL once the main chunk has ended. */
+/* Returns NULL once the main chunk has finished. */
 static struct task *main_task(struct app *app)
 {
     struct task *task;

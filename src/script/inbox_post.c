@@ -58,7 +58,8 @@ static bool make_room_for_event(struct script_host *host, const struct script_ev
 /* Reserves space for the payload of a call. The inbox must be locked. */
 static bool reserve_message(struct inbox *box, size_t size_bytes)
 {
-    /* Calls have a queue of their own but no setting, so their limit scales with that of events. */
+    /* Calls have a separate queue but no setting, so their limit scales with the limit for
+     * events. */
     const uint32_t messages_max = box->events_max / 2;
     if (box->messages_count >= messages_max ||
         box->messages_bytes + size_bytes > MESSAGES_BYTES_MAX) {

@@ -74,7 +74,8 @@ enum { SCRIPT_NAME_MAX = 64 };
  *
  * read_commits [from] returns [first, term, outcome, entry, term, outcome, entry, ...] with some of
  * the applied entries from that index on. If that entry is gone, the reply is [first], the index of
- * the first one that is not. Errors: BUSY (not applied, or another read is pending), CORRUPT, IO. */
+ * the first available entry. Errors: BUSY (not applied, or another read is pending), CORRUPT,
+ * IO. */
 struct script_request {
     uint64_t id;
     char method[48];
@@ -203,7 +204,7 @@ struct script_host *script_host_new(const struct script_options *options);
  * NULL. */
 void script_host_free(struct script_host *host);
 /* Like script_host_free(), but runs no <close> handlers. A node exits in this way, because nothing
- * would limit their time after the script thread has ended. Accepts NULL. */
+ * would limit their time after the script thread has exited. Accepts NULL. */
 void script_host_kill(struct script_host *host);
 
 /* ---- apps ---------------------------------------------------------------------------------- */

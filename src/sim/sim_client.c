@@ -180,9 +180,9 @@ static void encode_params(struct sim_clients *all, const struct operation *o)
     write_options(out, o, all->options.timeout.max_us / 1000 + 1);
 }
 
-/* Checks that a completed operation is ordered after those that completed before it started, and
- * records its version for later checks. A get may return the newest version that was known at its
- * start, but a set must create a newer one. */
+/* Checks that a completed operation is ordered after the operations that completed before it
+ * started, and records its version for later checks. A get may return the newest version that was
+ * known at its start, but a set must create a newer one. */
 static void check_and_record_version(struct client *c, const struct operation *o)
 {
     struct sim_clients *all = c->all;

@@ -32,7 +32,7 @@ struct sim_http_flight {
     LIST_ENTRY(sim_http_flight) link;
 };
 
-/* What the client does next in an exchange. The steps after STEP_SEND end the exchange. */
+/* The client's next step in an exchange. The steps after STEP_SEND end the exchange. */
 enum step { STEP_NONE, STEP_SEND, STEP_REFUSE, STEP_REPLY, STEP_DISCONNECT, STEP_TIMEOUT };
 
 /* A script's call, from the request until its reply or cancellation. */

@@ -354,7 +354,7 @@ static enum err port_send(void *socket, struct bytes data, size_t *sent, struct 
 }
 
 /* A stream does not preserve the boundaries of sends, and a script must not rely on them. One in
- * SHORT_READ_ODDS reads from a stream therefore returns only a part of what is available. */
+ * SHORT_READ_ODDS reads from a stream therefore returns only a part of the available data. */
 static size_t pick_receive_size(struct sim_socket *s, size_t available)
 {
     const size_t size = min_u64(available, SOCKET_CHUNK_BYTES);

@@ -29,7 +29,7 @@ struct record {
 };
 
 struct timeline {
-    /* Ring buffer. Each record is built in the next slot, even one that is only streamed and not
+    /* Ring buffer. Each record is built in the next slot, even if it is only streamed and not
      * kept, so at most RECORDS - 1 are intact. */
     struct record records[RECORDS];
     uint64_t count;                /* records kept since the start */

@@ -50,7 +50,7 @@ void wal_index_base(struct wal *w, struct store_pos base)
     ASSERT(base.index >= w->base.index);
     invalidate_size_cache(w);
     w->base = base;
-    /* Drop the runs before the one that contains the new base. */
+    /* Drop the runs before the run that contains the new base. */
     size_t dropped = 0;
     while (dropped + 1 < w->runs_count && w->runs[dropped + 1].index <= base.index) {
         dropped++;

@@ -176,7 +176,7 @@ static enum err open_segment(const struct wal *w, const struct wal_segment *s, c
         return err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", w->fs->v->path(w->fs->ctx),
                           name);
     }
-    /* An uncached read evicts the pages that it covers. Those that later writes will fill must stay
+    /* An uncached read evicts the pages that it covers. Pages that later writes will fill must stay
      * cached, so the window ends with the records. */
     window->file_bytes = s->end_bytes;
     return ERR_OK;

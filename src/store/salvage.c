@@ -263,7 +263,7 @@ struct renames {
     size_t count, capacity;
 };
 
-/* Selects a segment of the old log, or a snapshot that is newer than the one that was salvaged. */
+/* Selects a segment of the old log, or a snapshot that is newer than the salvaged snapshot. */
 static void select_replaced_file(void *arg, const char *name)
 {
     struct renames *r = arg;

@@ -52,7 +52,8 @@ static enum err create_spare(struct wal *w, uint64_t number, uint64_t size, stru
     return err;
 }
 
-/* Opens a spare. Its contents do not matter, so one that was deleted or truncated is restored. */
+/* Opens a spare. Its contents do not matter, so a spare that was deleted or truncated is
+ * restored. */
 static enum err open_spare(struct wal *w, const char *name, struct fs_file **file)
 {
     enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE | FS_CREATE, file);
@@ -163,7 +164,7 @@ static void add_segment(struct wal *w, const struct segment_header *header, stru
 
 enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg)
 {
-    /* A write is never split, so one that exceeds a segment gets a larger file of its own. */
+    /* A write is never split, so a write that exceeds a segment gets its own, larger file. */
     uint64_t size = SEGMENT_HEADER_BYTES + bytes;
     bool fits = size <= w->segment_bytes;
     bool use_spare = fits && w->spares_count > 0;
@@ -300,7 +301,7 @@ enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     *more = false;
-    /* The steps that free space come before those that need it. */
+    /* The steps that free space come before the steps that need it. */
     if (oldest_is_obsolete(w)) {
         err = retire_oldest(w, errmsg);
     } else if (is_compaction_pending(w)) {

@@ -203,7 +203,7 @@ static void encode_batch(struct batch *b, const struct wal_write *writes, size_t
 /* ---- Updating the index ---------------------------------------------------------------------- */
 
 /* Applies a durable write to the state in memory, and advances *offset past its records. The order
- * of the records must be that of add_write(). */
+ * of the records must match their order in add_write(). */
 static void index_write(struct wal *w, const struct wal_write *write, uint64_t *offset)
 {
     const struct store_write *content = &write->content;

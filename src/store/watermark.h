@@ -1,5 +1,5 @@
 /* The file "watermark" records how far the log has reached. Without it, recovery could not tell a
- * log that has lost its end from one whose last write was torn. Private to src/store.
+ * log that has lost its end from a log whose last write was torn. Private to src/store.
  *
  * The log only grows, even when it discards entries, and a position is recorded only after it is
  * durable. An outdated watermark is therefore still true, and a missing or invalid one means

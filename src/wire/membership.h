@@ -91,7 +91,7 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out);
 
 /* Validates a node name. Errors: INVALID. */
 enum err membership_check_name(const char *name, struct errmsg *errmsg);
-/* Extracts the IDs and voter flags, which are all that the Raft core needs. */
+/* Extracts the IDs and voter flags, the only fields that the Raft core needs. */
 void membership_to_raft(const struct membership *m, struct raft_members *out);
 /* Returns the number of members that vote now, which excludes learners awaiting promotion. */
 uint32_t membership_count_voters(const struct membership *m);

@@ -182,7 +182,7 @@ local function stop_with_current_task(owner)
   end)
 end
 
--- Unregisters the process after it has ended, even if no caller waits for it.
+-- Unregisters the process after it exits, even if no caller waits for it.
 local function monitor(p, owner)
   process.monitor(p)
   running[owner][p.number] = nil
@@ -207,8 +207,8 @@ end
 local keepers = setmetatable({}, { __mode = "k" }) -- by the task whose programs they own
 
 -- The function of a keeper. It ends with `caller`, or is canceled when the exclusive work ends, and the
--- programs stop in either case. Before they do, each one that is cut short gets a `stop_error`, so that the
--- caller does not take its exit for a success.
+-- programs stop in either case. Before they do, each program that is cut short gets a `stop_error`, so that
+-- the caller does not take its exit for a success.
 local function keep_programs(caller)
   local keeper = core.current()
   stop_with_current_task(keeper) -- register() does the same in the caller, which thus waits for the stop.

@@ -116,7 +116,7 @@ function Lease:set_holder(held, on_loss)
   self.key = held.key
   self.on_loss = on_loss
   if self.expired then
-    return -- finish() has already run, so nothing would report the end of what follows.
+    return -- finish() has already run, so nothing would report the end of the work that follows.
   end
   self.span = core.begin_span("hold", self.description)
   core.observe_lease(self.description, HELD, held.key, held.token)

@@ -67,7 +67,7 @@ function Lock:release()
   if self.hold then
     -- A release lets running programs continue without the lock. That is wrong for a canceled task that has
     -- caught the error, as with pcall(mk.exec.run, ...), because its program is still stopping. core.check()
-    -- then raises the error again, and __close keeps the lock until the program has ended.
+    -- then raises the error again, and __close keeps the lock until the program exits.
     local _ <close> = self
     core.check()
     self.hold:release()

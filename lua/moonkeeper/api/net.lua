@@ -4,7 +4,7 @@
 -- resumes after a reconnection cannot touch the new one. The runtime closes a connection when the task that
 -- created the object finishes (src/script/tasks/socket.h).
 --
--- Work under a lease must not communicate after the lease has ended, when another node may have taken over.
+-- Work under a lease must not communicate after the lease ends, when another node may have taken over.
 -- Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the socket's timeout, and
 -- the end of the lease, which causes the error `fenced`.
 local connection_files = require "moonkeeper.util.connection_files"

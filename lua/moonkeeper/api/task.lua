@@ -115,7 +115,7 @@ function task.with_timeout(ms, fn, ...)
       return nil, timeout
     end
   end
-  -- fn has ended in time. Its cleanup does not count against ms, but the tasks that it has spawned do.
+  -- fn has finished in time. Its cleanup does not count against ms, but the tasks that it has spawned do.
   local results = table.pack(child:join())
   local outcome = core.outcome(child)
   if timeout and outcome == "canceled" then
@@ -162,7 +162,7 @@ local function select_error(errors, count)
   return selected
 end
 
--- The function of a map's task. It starts the next call whenever one has ended, so a call needs one task.
+-- The function of a map's task. It starts the next call whenever one finishes, so a call needs one task.
 -- The calls fill in `results` and `errors`.
 local function run_calls(list, count, limit, fn, results, errors)
   local map_task = core.current()

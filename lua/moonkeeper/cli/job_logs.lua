@@ -122,7 +122,7 @@ function Printer:describe(err)
   )
 end
 
--- Returns the replicated tail of an attempt that has ended, or nil, and whether it is the whole output.
+-- Returns the replicated tail of a finished attempt, or nil, and whether it is the whole output.
 function Printer:find_tail(run)
   local tail = run.output
   if run.token ~= self.attempt.token or run.lost then
@@ -140,7 +140,7 @@ function Printer:find_tail(run)
   return tail, true
 end
 
--- Prints the rest of an attempt that has ended. Returns an error if no source has it.
+-- Prints the rest of a finished attempt. Returns an error if no source has it.
 function Printer:finish(run)
   local tail, is_whole = self:find_tail(run)
   if is_whole then
@@ -167,7 +167,7 @@ function Printer:finish(run)
   self:write(tail)
 end
 
--- Prints the attempt's output so far or, if `is_following`, until the attempt has ended. Returns the latest
+-- Prints the attempt's output so far or, if `is_following`, until the attempt finishes. Returns the latest
 -- state of the run, and an error if output is unavailable.
 function Printer:print(run, is_following)
   local last_err

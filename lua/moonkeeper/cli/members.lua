@@ -181,7 +181,7 @@ local function remove(id, _, flags)
     )
   end
   local report = prepare_report(id, "id") -- The field becomes nil when the member is gone.
-  -- The contacted node may be the one that is removed, so it cannot be asked afterward.
+  -- The contacted node may be the removed member, so it cannot be asked afterward.
   local key = find_member(cli.request "members" or {}, id).key or ""
   local client_update = key ~= "" and describe_client_update(id)
   local handover = Handover.new(id, records)

@@ -50,7 +50,7 @@ local function run()
   local before = fetch_status()
   -- A node whose scripts do not answer must still verify its log, so `err` is reported only after that.
   local app_files, err = cli.request("app_scrub", cli.timeout_ms())
-  local target_scrubs = cli.call "scrub" -- the value of status.disk.scrubs once this scrub has ended
+  local target_scrubs = cli.call "scrub" -- the value of status.disk.scrubs once this scrub has finished
   local after = await_result(target_scrubs, before)
   if err then
     cli.fail(

@@ -303,9 +303,9 @@ local function find_best_move(statuses, is_moved, accepts)
 end
 
 -- Returns the best move to a standby, or nil. If there is a better move whose target is not a standby yet,
--- it waits up to wait_ms for that target. If the wait is in vain, the better move is the second result.
+-- it waits up to wait_ms for that target. If the wait is unsuccessful, the better move is the second result.
 local function choose_move(is_moved, wait_ms)
-  -- `possible` considers the nodes that are ready now, and `ideal` also those that may become
+  -- `possible` considers the nodes that are ready now, and `ideal` also nodes that may become
   -- ready, such as a node that has just restarted. The wait ends when both moves are equally good.
   local possible, ideal
   local is_ready = control.wait(wait_ms, POLL_MS, function()

@@ -17,7 +17,7 @@ local LAGGING_MS = 3000 -- interval between the searches for nodes that do not a
 ---@field contacted table Status of the first node that replied.
 ---@field nodes survey.Node[] All members, sorted by ID.
 ---@field statuses table[] Statuses of the reachable members.
----@field leader table? Status of the node with the highest term among those that claim to be the leader.
+---@field leader table? Status of the node with the highest term among the nodes that claim to be the leader.
 
 local survey = {}
 

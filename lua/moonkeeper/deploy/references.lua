@@ -347,7 +347,7 @@ end
 
 -- ---- concealing secrets --------------------------------------------------------------------------
 
---- Returns the strings that have come from references of the app, including those of earlier versions.
+--- Returns the strings that came from references of the app, including those of earlier versions.
 function references.list_values(app)
   return names.sorted_keys(sources_by_app[app] or {})
 end

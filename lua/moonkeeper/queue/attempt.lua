@@ -1,7 +1,7 @@
 -- Executes one attempt of a run: a program or a Lua function.
 --
 -- The work runs in a child of the attempt's task, so that it can be canceled or killed without losing the
--- result. The result exists only after everything that the work started has ended.
+-- result. The result exists only after everything that the work started has finished.
 --
 -- An attempt has these states, of which it can skip any but the last:
 --

@@ -53,7 +53,7 @@ local STOPPED = { outcome = "interrupted" } -- The state machine has requested t
 ---@field definitions table<string, table> This node's definitions, by kind.
 ---@field placement queue.Placement
 ---@field wake mk.TaskEvent Causes the next step.
----@field progressed mk.TaskEvent Set when an attempt has ended or results have been delivered.
+---@field progressed mk.TaskEvent Set when an attempt has finished or results have been delivered.
 ---@field attempts table<integer, queue.Attempt> Attempts without a result, by their `number`.
 ---@field load integer Number of those attempts.
 ---@field results queue.Attempt[] Attempts whose results have not been delivered, oldest first.
@@ -170,7 +170,7 @@ end
 
 -- ---- results -------------------------------------------------------------------------------------
 
---- Frees the slot of an attempt that has ended, and queues its result for delivery.
+--- Frees the slot of a finished attempt, and queues its result for delivery.
 function Executor:add_result(attempt)
   self.attempts[attempt.number] = nil
   self.load = self.load - 1
@@ -303,7 +303,7 @@ end
 -- ---- shutdown ------------------------------------------------------------------------------------
 
 -- Lets the attempts finish for finish_ms, and stops the rest. Then waits for the delivery of their results,
--- and saves those that remain.
+-- and saves the remaining results.
 ---@param self queue.Executor
 local function shut_down(self)
   local function is_idle()

@@ -54,7 +54,7 @@ Monitor.__index = Monitor
 -- ---- runs that no node accepts -------------------------------------------------------------------
 
 -- Schedules the examination of the kinds that the previous survey has listed, whose problems may have ended,
--- and of those that have reached their deadline.
+-- and of the kinds that have reached their deadline.
 ---@param self queue.Monitor
 local function notify_previous_and_due(self)
   for name in pairs(self.stranded) do
@@ -255,7 +255,8 @@ local function examine_kind(self, name, members, quota)
   return queue.hooks.examine(status)
 end
 
--- Returns all problems of a kind by key: those from examine_kind(), and those that any queue can have.
+-- Returns all problems of a kind by key: the problems from examine_kind(), and the problems that any queue
+-- can have.
 ---@param self queue.Monitor
 local function find_problems(self, name, members, quota)
   local queue = self.queue
@@ -401,7 +402,7 @@ local function refresh_dependents(self)
 end
 
 -- Returns a sentence for each reason why a drain of this node is not complete. The field `runs` of the list
--- counts those that concern active runs, which are the only ones that `members remove` waits for.
+-- counts the reasons that concern active runs, which are the only ones that `members remove` waits for.
 ---@param self queue.Monitor
 local function list_drain_reasons(self)
   local queue = self.queue

@@ -351,7 +351,7 @@ function Archive:read_part(name, part, offset)
     return nil, core.error("busy", "the disk is busy")
   end
   self.is_reading = true
-  -- A separate task keeps `is_reading` set until the read has ended, even if the request is canceled.
+  -- A separate task keeps `is_reading` set until the read completes, even if the request is canceled.
   local reader = core.spawn_shared(function()
     local data, err = core.fs.read(self:path(name, part))
     self.is_reading = false

@@ -3,7 +3,7 @@ local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 
 -- Returns { offset, data } for the first output that the node has at or after position.offset. Empty data
--- marks the end. The second result is the error of the request, or the one that its reply contains.
+-- marks the end. The second result is the error of the request, or the error in its reply.
 local function read(node, position)
   local reply, err = core.request("job_output", node, position)
   return reply, err or reply.error

@@ -52,7 +52,7 @@ local me = core.info().id
 ---@field offline table<string, boolean> Unlike in the member list, a node whose state is unknown is online.
 ---@field passed_versions table<string, integer> By node, its `version` when it was passed over.
 ---@field passed_ms number Time at which a node was last passed over.
----@field workers queue.Worker[] Workers that take part in this round.
+---@field workers queue.Worker[] Workers that participate in this round.
 ---@field waits table<string, queue.Wait> Waits of this round, by the key of their class.
 ---@field previous_waits table<string, queue.Wait> Waits of the previous round.
 ---@field is_deferring boolean Whether this round has left a run to another node.

@@ -1,5 +1,5 @@
 -- Finds the stranded runs of a queue, which are the ready runs that every node refuses. A node sends classes
--- to the queue's topic on another node, which replies with those that it refuses.
+-- to the queue's topic on another node, which replies with the classes that it refuses.
 -- README.md defines the terms.
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"

@@ -21,7 +21,7 @@ local FINAL_STATES = { done = true, failed = true, canceled = true }
 ---@class queue.Outage
 ---@field first_ms integer Cluster time of the first failure.
 ---@field last_ms integer Cluster time of the last failure.
----@field count integer? Number of failed attempts, except for those that have lost their node.
+---@field count integer? Number of failed attempts, except for attempts that have lost their node.
 ---@field id string? ID of the task, while all failures belong to a single one.
 ---@field is_isolated boolean? With `id`, whether the kind has succeeded since that task was submitted.
 

@@ -11,7 +11,7 @@
 --   stopping   It is idle, has been canceled or has lost an exclusive lease, and concludes its attempts.
 --   ended      `has_ended`: the executor creates another session for further runs.
 --
--- This session is unrelated to the one that deduplicates commands. queue.attempt defines endings.
+-- This session is unrelated to the session that deduplicates commands. queue.attempt defines endings.
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local job = require "moonkeeper.work.job"

@@ -140,7 +140,7 @@ local function compile_input()
 end
 
 -- Adds the results to the output. Returns them as a list that can be serialized, in which the text of a value
--- replaces one that is too large or is not plain data.
+-- replaces a value that is too large or is not plain data.
 local function show_results(results)
   local values = mk.array {}
   for i = 1, results.n do

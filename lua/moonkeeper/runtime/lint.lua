@@ -74,7 +74,7 @@ local RESERVED = {
   ["mk.http.route"] = { position = 2, prefix = "/mk/" },
 }
 
--- The functions that start a program, and those that start exclusive work.
+-- The functions that start a program, and the functions that start exclusive work.
 local STARTS_PROGRAM = { ["mk.exec.run"] = true, ["mk.exec.spawn"] = true }
 local STARTS_EXCLUSIVE_WORK = {
   ["mk.singleton"] = true,

@@ -99,7 +99,7 @@ end
 
 -- Waits until no other version of the app keeps the singleton from starting, or the candidate must exit.
 local function wait_for_succession(self)
-  -- Only a singleton that is part of a deployed version takes part in the succession.
+  -- Only a singleton that is part of a deployed version participates in the succession.
   if not self.is_declared then
     return
   end

@@ -125,7 +125,7 @@ local function fetch_progress(self, node)
   return { is_stable = answer.state == "running" or answer.state == "absent" }
 end
 
--- Returns why the work on this node has ended unexpectedly, or nil.
+-- Returns why the work on this node ended unexpectedly, or nil.
 local function find_fault(self, held)
   if held.error and held.error.is_from_fail then
     return ("it has failed on %s: %s"):format(me, held.error.text)
@@ -516,7 +516,7 @@ function outages.is_unsettled(self)
     or find_unfit_reason(self) ~= self.reported_reason
 end
 
---- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure has ended.
+--- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure ends.
 function outages.monitor(self, find_obstacle, on_change)
   local outage_key = "singleton/" .. self.name
   local failure_key = "singleton_error/" .. self.name

@@ -4,7 +4,7 @@
 --   starting       the work has declared that it is not up yet     any other
 --   running        the work is up                                  any other
 --   handing_over   guarded work is trying to stop for a handover   ending or, if the stop fails, back
---   ending         the work is being canceled for good             none
+--   ending         the work is being canceled permanently           none
 --
 -- The phase is derived instead of stored, because api.lease.holder can also end the tenure: when the lease
 -- runs out, or when the app stops. singleton.candidate.handovers describes guarded work.
@@ -31,7 +31,7 @@ function phase.is_ending(held)
   return held.lease.stop_error ~= nil
 end
 
---- Returns true if the work is stopping, whether for good or for a handover that may still fail.
+--- Returns true if the work is stopping, whether permanently or for a handover that may still fail.
 function phase.is_stopping(held)
   return phase.is_ending(held) or held.handover ~= nil
 end

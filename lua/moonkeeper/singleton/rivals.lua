@@ -234,7 +234,7 @@ local function ask_all(self, list)
 end
 
 --- Returns the other eligible nodes, least loaded first. Until the singleton has had a holder, the
---- whole cluster may be starting. The list then includes members that are offline, and those that
+--- whole cluster may be starting. The list then includes members that are offline, and members that
 --- have yet to publish the singleton's account.
 function rivals.list(self)
   local is_first_start = not self.last_holder
@@ -414,7 +414,7 @@ local function is_worth_waiting(self, answer, deferral)
 end
 
 -- The rotation tries the nodes in the order of this log index: first those without a failure, whose
--- index is 0, and then the one whose failure is oldest. A draining node comes after all nodes that
+-- index is 0, and then the node whose failure is oldest. A draining node comes after all nodes that
 -- have not failed since its drain began.
 local function get_rotation_index(self, node)
   return math.max(failures.penalty(self, node), nodes.drain_version(node) or 0)

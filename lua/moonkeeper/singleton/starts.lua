@@ -85,7 +85,7 @@ function starts.record(self, held)
   end)
 end
 
---- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
+--- Withdraws the record of a finished attempt, without waiting. The node may be about to exit.
 --- Without a quorum, apps.manager.revocations deletes the key later, together with the lease.
 function starts.withdraw(self, held)
   -- The attempt has lasted, and sweep() has deleted its key already.

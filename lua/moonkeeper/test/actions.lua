@@ -261,7 +261,7 @@ function actions.describe(action)
   return text
 end
 
---- Returns a text such as "timeout" or "status 503" if the action has ended without success.
+--- Returns a text such as "timeout" or "status 503" if the action ended without success.
 function actions.describe_failure(action)
   local status = action.status
   if not status then

@@ -32,7 +32,7 @@ local DEFAULT_MAX_FAULTS = 4
 -- The longest permitted fault lasts at least these multiples of c.failover_ms and of each monitor's limit.
 local FAULT_FAILOVERS = 2
 local FAULT_MONITOR_LIMITS = 3
-local REACTION_MS = 1000 -- the time that the scripts get after the last fault has ended
+local REACTION_MS = 1000 -- the time that the scripts get after the last fault ends
 local TIME_LIMIT_FACTOR = 3 -- applies to the time for faults to end, and for the cluster to settle
 local SETTLE_ELECTIONS = 20 -- election timeouts that the nodes get to catch up
 local SETTLE_POLL_MS = 10

@@ -220,7 +220,7 @@ local function record_error(action, failure)
 end
 
 -- Polling would fill the report, so a call that repeats the previous line is only noted on that line.
--- Returns false if the call needs a line of its own.
+-- Returns false if the call needs a separate line.
 local function merge_repetition(action)
   local list = recent[1] and recent or shown
   local last = list[#list]

@@ -128,7 +128,8 @@ end
 --- Starts or ends a drain, and waits only until the record is committed.
 function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
-  -- All attempts share one key, so that one that has timed out cannot take effect after the opposite command.
+  -- All attempts share one key, so that an attempt that has timed out cannot take effect after the opposite
+  -- command.
   local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
   while not write_drain(c, name, drain.record(name, is_draining), opts) do
     core.sleep(POLL_MS)

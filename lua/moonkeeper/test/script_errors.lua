@@ -1,5 +1,5 @@
 -- Fails a test in which a script raised an uncaught error that the test did not allow. The failure is
--- recorded after the test has ended, so pcall cannot suppress it.
+-- recorded after the test finishes, so pcall cannot suppress it.
 --
 -- Raising an error is the documented way to have work restarted, so an error is tolerated if an injected
 -- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
@@ -419,7 +419,7 @@ local function summarize(event)
   return text, key
 end
 
--- Judges a cluster's script errors. Lists those that are tolerated, and keeps the first other one for amend.
+-- Judges a cluster's script errors. Lists the tolerated errors, and keeps the first other one for amend.
 -- The cluster must still be open. Returns true if the test has failed.
 function script_errors.collect(c)
   local is_listed = {}

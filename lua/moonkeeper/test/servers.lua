@@ -61,7 +61,7 @@ end
 ---@field loses_replies boolean? Whether the network drops everything from the server.
 ---@field cuts_reply boolean? Whether the connection is reset after half of the next reply.
 ---@field slow_until_ms number Time until which replies are held back.
----@field held servers.Message[]? A late message, and those that are stuck behind it.
+---@field held servers.Message[]? A late message, and the messages that are stuck behind it.
 local Connection = { __name = "connection" }
 Connection.__index = Connection
 
@@ -99,7 +99,7 @@ local function end_input(self, err)
   self.changed:set()
 end
 
--- Supplies the reader. Returns a chunk, or nil, an error and whether the stream has ended normally.
+-- Supplies the reader. Returns a chunk, or nil, an error and whether the stream ended normally.
 ---@param self servers.Connection
 local function fetch(self)
   self.changed:wait_until(function()
@@ -292,8 +292,8 @@ local function on_stream_event(self, message)
   return stream_events[message.event](self, message.data)
 end
 
--- Handles a TCP message. The task of a late message also handles those that arrive in the meantime, so that
--- they cannot overtake it.
+-- Handles a TCP message. The task of a late message also handles the messages that arrive in the meantime, so
+-- that they cannot overtake it.
 ---@param self servers.Connection
 local function receive_in_order(self, message)
   if self.held then

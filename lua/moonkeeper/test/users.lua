@@ -1,4 +1,4 @@
--- The users of a test cluster. They are stored like those of `moonkeeper users add`.
+-- The users of a test cluster. They are stored like the users created by `moonkeeper users add`.
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local driver = require "moonkeeper.test.cluster.driver"

@@ -64,9 +64,9 @@ local function ask(id, apps, inquiry, covering)
 end
 
 ---@class shutdown.Answers Three sets of other members, by ID.
----@field staying table<string, true> Those that are not shutting down.
----@field covering table<string, true> Those that are shutting down, but keep voting for this node.
----@field leaving table<string, true> Those that are shutting down and have a lower ID. If this node waits,
+---@field staying table<string, true> Members that are not shutting down.
+---@field covering table<string, true> Members that are shutting down, but keep voting for this node.
+---@field leaving table<string, true> Members that are shutting down and have a lower ID. If this node waits,
 --- it covers for them.
 
 -- Sends an inquiry to all other members.

@@ -1,5 +1,6 @@
 -- Tells the cluster which of the accounts that the app's jobs need are allowed on this host, and reports
--- those that are not. api.cluster.nodes reads the records, so every node applies the same placement rules.
+-- the accounts that are not. api.cluster.nodes reads the records, so every node applies the same placement
+-- rules.
 --
 -- An account is the Unix user in a job's setting `user`. A host allows it by providing a runner for it.
 local account = require "moonkeeper.util.account"

@@ -19,7 +19,7 @@ local function topic_of(app)
   return "moonkeeper.claims." .. app
 end
 
---- Declares the claims of this app. The function must return those of the current settings.
+--- Declares the claims of this app. The function must return the claims for the current settings.
 ---@param list fun(): claims.Claim[]
 function claims.declare(list)
   for _, claim in ipairs(list()) do

@@ -28,7 +28,7 @@ local RENEWALS_PER_LEASE = 8
 
 local job = {}
 
--- The settings that every job can have: those of its program, and those that select its nodes.
+-- The settings that every job can have: its program's settings, and the settings that select its nodes.
 local shared_fields = {}
 for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
   for name, rule in pairs(fields) do

@@ -217,7 +217,7 @@ end
 --- Returns "exempt" or "up" by the IDs of an app's work on this node, or nil if the app does not answer. Jobs
 --- and kinds are listed only if they are exempt.
 ---@param is_first boolean False if another node has already switched, so that the new version may have
---- brought the work down. The answer is then lenient, and the first node's trial is the one that counts.
+--- brought the work down. The answer is then lenient, and the first node's trial is decisive.
 function registry.fetch(app, is_first)
   local states, err =
     core.cluster_call(core.info().id, topic_of(app), { is_first = is_first }, FETCH_MS)

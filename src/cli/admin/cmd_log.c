@@ -176,7 +176,7 @@ struct entry_summary {
 };
 
 /* Copies the key, prefix or name that a command acts on, or "" if it has none. For a transaction,
- * the key is that of its first operation. */
+ * this is the key of its first operation. */
 static void find_subject(struct bytes args, char *out, size_t capacity)
 {
     const struct bytes first_operation = view_at(view_get(args, "ops"), 0);

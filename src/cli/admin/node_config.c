@@ -10,7 +10,7 @@
 #include "cli/cli.h"
 #include "daemon/provision.h"
 
-/* Stands in for the names that the cluster supplies when the node joins. */
+/* Placeholder for the names that the cluster supplies when the node joins. */
 static const char PLACEHOLDER_NAME[] = "new";
 
 enum err node_config_apply_env(struct config *c, struct errmsg *errmsg)

@@ -81,7 +81,7 @@ static int core_report(lua_State *L)
     lua_getfield(L, ERROR_TABLE, "message");
     struct errmsg errmsg;
     enum err e = err_from_name(luaL_checkstring(L, CODE));
-    if (e == ERR_COUNT) { /* The code is one that a state machine has defined. */
+    if (e == ERR_COUNT) { /* A state machine has defined the code. */
         lua_pushinteger(L, cli_fail_rejected(bindings_cli(L), lua_tostring(L, CODE),
                                              luaL_checkstring(L, MESSAGE)));
         return 1;

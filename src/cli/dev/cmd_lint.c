@@ -78,7 +78,7 @@ static int check_machines_of(const struct cli *cli, const struct app_source *sou
 }
 
 /* Checks a state machine, a script or the directory of an app. Reports any error, and returns the
- * exit code. node_config and notes are those of check_script(). */
+ * exit code. node_config and notes are as in check_script(). */
 static int check_path(struct cli *cli, const char *path, const char *node_config,
                       struct buffer *notes)
 {

@@ -453,7 +453,7 @@ static int acquire_and_run(struct supervision *hold, char *const *argv, int epol
     } else {
         exit_code = hold_without_command(hold, &lifetime, epoll_fd);
     }
-    /* The signal that has ended the run must not cancel the release. */
+    /* The signal that ended the run must not cancel the release. */
     retry_disable_cancel(hold->retry);
     hold->release(hold);
     supervisor_free(hold->ended);

@@ -203,8 +203,8 @@ void machine_sorted_keys_push(lua_State *L, int table)
         sorted = sorted && (i == 0 || value_key_compare(&keys[i - 1], &keys[i]) < 0);
         i++;
     }
-    /* Always charge for sorting, because the initial order differs between nodes. Each key takes
-     * part in about log2(count) comparisons. */
+    /* Always charge for sorting, because the initial order differs between nodes. Each key is
+     * involved in about log2(count) comparisons. */
     unsigned levels = count > 0 ? 64 - (unsigned)__builtin_clzll(count) : 0;
     machine_charge(L, (count + string_bytes / MACHINE_BYTES_PER_UNIT) * levels);
     if (!sorted) {
@@ -478,8 +478,8 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
     const char *name = lua_tostring(L, -1);
     const char *suggestion = nearest_name(name, words.at, words.count);
     /* Lua builds the message from pieces that depend on its release, and the allocator charges for
-     * those that reach MACHINE_COST_MESSAGE_BYTES. Shortening the name keeps all but the last piece
-     * below that size. */
+     * the pieces that reach MACHINE_COST_MESSAGE_BYTES. Shortening the name keeps all but the last
+     * piece below that size. */
     name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
     lua_createtable(L, 0, 2);
     lua_pushliteral(L, "rejected");

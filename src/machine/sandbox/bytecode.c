@@ -233,8 +233,8 @@ static void skip_names(struct dump *d)
     }
 }
 
-/* Maps a function's upvalues to those of the root function, which is the one that was dumped. Only
- * the latter outlive a call of the root function. */
+/* Maps a function's upvalues to the upvalues of the root function, which is the dumped function.
+ * Only the latter outlive a call of the root function. */
 struct upvalues {
     size_t count;
     int root_index[UPVALUES_MAX]; /* 1-based, or NO_ROOT_UPVALUE */

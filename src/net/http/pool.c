@@ -91,7 +91,8 @@ static struct http_pool *add_pool(struct http_pools *all, struct bytes identity)
 }
 
 /* Returns the pool for an identity, and marks it as the most recently used. At the limit, a new
- * pool replaces the least recently used one that has no requests. Returns NULL if there is none. */
+ * pool replaces the least recently used pool that has no requests. Returns NULL if there is
+ * none. */
 static struct http_pool *find_or_add_pool(struct http_pools *all, struct bytes identity)
 {
     struct http_pool *pool, *unused = NULL;

@@ -147,7 +147,7 @@ bool http_user_has_missed_deadline(struct connection *c, uint64_t now)
     if (c->grpc != NULL && now > c->token_deadline_us) {
         return true;
     }
-    /* A public request may take its time, but not one whose user has been removed. */
+    /* A public request may take its time, but not a request whose user has been removed. */
     bool has_public_call = http_connection_has_calls(c) && !c->revoked;
     if (has_public_call || c->deferred != NULL) {
         return false;

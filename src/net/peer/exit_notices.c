@@ -43,8 +43,8 @@ struct exit_notices {
     struct recipient recipients[RAFT_MEMBERS_MAX];
     uint32_t count;
     uint8_t notices[NOTICES_MAX][NOTICE_BYTES]; /* ring buffer */
-    uint32_t notices_count; /* total so far, including those that have been overwritten */
-    uint64_t until_us;      /* retry deadline; 0 before the first notice */
+    uint32_t notices_count;                     /* total so far, including overwritten notices */
+    uint64_t until_us;                          /* retry deadline; 0 before the first notice */
 };
 
 struct exit_notices *exit_notices_new(const struct exit_notices_options *options,

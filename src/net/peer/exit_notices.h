@@ -47,7 +47,7 @@ void exit_notices_send(struct exit_notices *all, const struct exit_proof *proof,
                        uint64_t keep_us);
 /* Returns the number of peers that have undelivered notices. */
 uint32_t exit_notices_pending(const struct exit_notices *all);
-/* Returns the number of peers with a delivery in progress, excluding those that await a retry. */
+/* Returns the number of peers with a delivery in progress, excluding peers that await a retry. */
 uint32_t exit_notices_connecting(const struct exit_notices *all);
 
 #endif

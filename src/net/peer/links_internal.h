@@ -227,7 +227,7 @@ struct links {
 /* Returns the outbound link to a peer, or NULL. */
 struct link_out *links_find(const struct links *l, uint64_t peer);
 uint64_t links_now_us(const struct links *l);
-/* Creates an event that takes priority over those of clients. The caller adds and frees it. */
+/* Creates an event that takes priority over client events. The caller adds and frees it. */
 struct event *links_event(struct links *l, int fd, short what, event_callback_fn cb, void *ctx);
 /* Validates a peer's handshake, for both directions. */
 enum err links_check_peer(struct links *l, const struct handshake *peer, struct errmsg *errmsg);

@@ -166,8 +166,8 @@ void rpc_server_charge(struct rpc_connection *c)
     }
 }
 
-/* Returns the connection that has been silent longest among those that the budget requires to be
- * closed, or NULL. */
+/* Returns the connection that has been silent longest among the connections that the budget
+ * requires to be closed, or NULL. */
 static struct rpc_connection *find_connection_to_evict(struct rpc_server *s, uint64_t now_us)
 {
     struct rpc_connection *c, *found = NULL;

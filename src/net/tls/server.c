@@ -170,7 +170,7 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-/* Records the current versions of the files. Returns the first one that has changed, or NULL. */
+/* Records the current versions of the files. Returns the first file that has changed, or NULL. */
 static const char *update_file_versions(struct tls_server *s)
 {
     const char *const paths[FILES] = {s->options.certificate_file, s->options.private_key_file,

@@ -68,8 +68,8 @@ static enum err load_authorities(SSL_CTX *context, struct bytes ca_pem, struct e
                                                           : fail_to_load("ca_file", errmsg);
     }
     /* OpenSSL silently ignores a bundle that it cannot open. The caller keeps the context, so a
-     * temporary lack of descriptors would leave it without authorities for good. Check first that a
-     * descriptor is available. */
+     * temporary lack of descriptors would leave it without authorities permanently. Check first
+     * that a descriptor is available. */
     int probe = open("/", O_PATH | O_CLOEXEC);
     if (probe < 0) {
         return err_format(errmsg, ERR_BUSY, "cannot load the system's certificate authorities: %s",

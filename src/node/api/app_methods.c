@@ -13,7 +13,7 @@
 
 enum { PARAMS_BYTES_MAX = 32 << 10 };
 
-/* The parameters of all these methods. Each method sets only those that it has. */
+/* The parameters of all these methods. Each method sets only the parameters that it has. */
 struct app_request {
     struct bytes member, app;
     struct bytes text;   /* name of a command or a hook, or source code */

@@ -32,7 +32,7 @@ enum record_kind {
     RECORD_DOWNLOAD, /* METHOD_DOWNLOADS; recorded once for all chunks of a backup */
 };
 
-/* What the audit trail knows about a request. */
+/* The audit trail's information about a request. */
 struct record {
     struct node *n;
     enum record_kind kind;
@@ -200,7 +200,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
 /* Returns a reply function that completes the record and then replies to the caller. Takes
  * ownership of record->detail.
  *
- * An administrator's action is logged at once, because it may stop the node. That of another user
+ * An administrator's action is logged at once, because it may stop the node. Another user's action
  * is logged after the reply, so that the user cannot fill the log with requests that fail. */
 static struct audit_reply await_reply(const struct call *c, const struct record *record)
 {
@@ -297,7 +297,8 @@ static void describe_download(const struct call *c, struct record *r)
 }
 
 /* Sets the subject to the first parameter, which is an index or the name of a member or an
- * invitation. That of `load` is source code, so complete_record() supplies its subject. */
+ * invitation. The first parameter of `load` is source code, so complete_record() supplies its
+ * subject. */
 static void describe_by_first_param(const struct call *c, struct record *r)
 {
     const struct bytes first = view_at(c->params, 0);

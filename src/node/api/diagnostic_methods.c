@@ -133,7 +133,7 @@ void method_job_output(const struct call *c, struct params *p)
      * them. */
     enum { PARAMS_BYTES_MAX = 2048 };
     (void)params_text(p, MEMBER_NAME_MAX);
-    /* Whoever may query a run may also read its output. This query is only authorized, not
+    /* A user who may query a run may also read its output. This query is only authorized, not
      * executed. */
     const struct machine_request q = {.machine = bytes_of_string(AUTH_JOBS_MACHINE),
                                       .name = bytes_of_string("run"),

@@ -21,8 +21,8 @@ static const struct option_names load_options = {
 
 /* ---- Authorization --------------------------------------------------------------------------- */
 
-/* Returns the name of the user for whom a query runs. It is empty for administrators and internal
- * callers, whose queries are not restricted. */
+/* Returns the name of the user on whose behalf a query runs. It is empty for administrators and
+ * internal callers, whose queries are not restricted. */
 static struct bytes restricted_user_name(const struct call *c)
 {
     const struct user *u = c->caller->user;

@@ -69,7 +69,7 @@ static void write_header(raft_index first, uint32_t count, struct buffer *out)
     write_u64(out, first);
 }
 
-/* Reports that the requested entry is gone, by naming the first one that is not. */
+/* Reports that the requested entry is gone, by naming the first available entry. */
 static void reply_with_gap(struct node *n, uint64_t request_id)
 {
     struct buffer reply = {0};

@@ -64,9 +64,9 @@ void divergence_on_state_replaced(struct node *n, bool is_saved)
     if (!divergence_is_active(&n->divergence)) {
         return;
     }
-    /* If the peer's snapshot was not saved, the local one still has the wrong state, as does one
-     * that is being saved. In an idle cluster, it can have the same index as the peer's, so only a
-     * snapshot at a later index is known to be correct. */
+    /* If the peer's snapshot was not saved, the local one still has the wrong state, as does a
+     * snapshot that is being saved. In an idle cluster, it can have the same index as the peer's,
+     * so only a snapshot at a later index is known to be correct. */
     raft_index wrong_index = store_snapshot(n->store)->last.index;
     if (n->snapshot_take.root != NULL) {
         wrong_index = max_u64(wrong_index, n->snapshot_take.save.last.index);

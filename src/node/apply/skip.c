@@ -69,7 +69,7 @@ enum skip_verdict skip_lookup(const struct node *n, raft_index index)
 }
 
 /* Between a target and its marker, a node that applied the target has not noticed the skip yet, so
- * its state can differ from that of the others. */
+ * its state can differ from the state of the other nodes. */
 bool node_may_diverge_at(const struct node *n, raft_index index)
 {
     for (size_t i = 0; i < n->skips.count; i++) {

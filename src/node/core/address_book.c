@@ -65,8 +65,8 @@ static bool add_record(struct address_book *book, const struct membership *membe
     if (known != NULL && !supersedes(record, known->version, known->address)) {
         return false;
     }
-    /* Drop this member's old record and those of former members. At most one record per current
-     * member remains, which guarantees a free slot. */
+    /* Drop this member's old record and the records of former members. At most one record per
+     * current member remains, which guarantees a free slot. */
     for (uint32_t i = book->count; i-- > 0;) {
         if (book->at[i].id == record->id || membership_find(members, book->at[i].id) == NULL) {
             book->at[i] = book->at[--book->count];

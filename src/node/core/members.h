@@ -33,7 +33,7 @@ enum err members_append(struct node *n, raft_index index, struct bytes payload);
 void members_append_received(struct node *n, raft_index index, struct bytes body);
 /* Reverts the configurations at and after `from`. */
 void members_truncate(struct node *n, raft_index from);
-/* Returns the oldest membership on the stack, which is the latest one that has been applied. */
+/* Returns the oldest membership on the stack, which is the latest applied membership. */
 const struct membership *members_committed(const struct node *n);
 /* Returns a member's name, or "" if the ID is unknown. */
 const char *members_name(const struct node *n, raft_id id);

@@ -14,7 +14,7 @@ struct peer_rpc_pending {
     uint32_t msgid;
     raft_id to;
     uint64_t deadline_us;
-    bool mutating; /* This and the following fields are those of struct peer_rpc_call. */
+    bool mutating; /* This and the following fields are as in struct peer_rpc_call. */
     bool removes_self;
     node_reply_fn reply;
     void *ctx;

@@ -156,7 +156,7 @@ static bool send_held(struct node *n, struct peer_link *link, struct held_append
     uint32_t rest = m->append.count - count;
     m->append.count = count;
     encode_and_send(n, m, entries);
-    /* What remains in the queue is an append of the unsent entries. */
+    /* The remainder in the queue is an append of the unsent entries. */
     m->append.prev.index += count;
     m->append.prev.term = entries[count - 1].term;
     m->append.count = rest;
@@ -303,7 +303,7 @@ static void send_append(struct node *n, const struct raft_message *m)
     if (link == NULL) {
         return;
     }
-    /* An append must not overtake those that wait for a disk read. */
+    /* An append must not overtake the appends that wait for a disk read. */
     if (link->held_count > 0 || !send_append_from_cache(n, m)) {
         hold_append(n, link, m);
     }

@@ -6,7 +6,7 @@
 
 /* Queues a reply for the end of the round. The message and result are copied. */
 void node_reply_later(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r);
-/* Delivers the queued replies, including those that their callbacks queue. */
+/* Delivers the queued replies, including replies that their callbacks queue. */
 void node_flush_replies(struct node *n);
 /* Replies immediately, filling in a default message and leader hint. Must not be called from
  * node_call(). */

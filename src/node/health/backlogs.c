@@ -10,7 +10,7 @@
 
 enum { NEARLY_FULL_PERCENT = 80, LAG_MAX_MS = 60000, REFUSAL_SHOWN_MS = 60000 };
 
-/* What the checks need to know about one subscription. */
+/* Information that the checks need about one subscription. */
 struct backlog_status {
     const char *name;
     struct subscription_activity activity;

@@ -1,4 +1,4 @@
-/* Compares the local clock with those that the peers report (links.c).
+/* Compares the local clock with the clocks that the peers report (links.c).
  *
  * Clocks are compared by their origins: the wall-clock time minus the local monotonic time. See
  * base/majority_clock.h, which also defines a dispute. */

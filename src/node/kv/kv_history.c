@@ -362,7 +362,7 @@ static raft_index skip_unchanged(struct node *n, const struct kv_history_query *
 
 /* ---- Queries --------------------------------------------------------------------------------- */
 
-/* Whether a scan goes on after a change, or else why the reply ends before that change. */
+/* Whether a scan continues after a change, or else why the reply ends before that change. */
 enum scan_verdict { SCAN_CONTINUE, SCAN_LIMIT_REACHED, SCAN_OVERSIZED_ENTRY };
 
 struct history_scan {

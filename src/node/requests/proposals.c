@@ -47,7 +47,8 @@ void proposals_init(struct node *n)
     n->proposals.resend_timeout_us = base_resend_timeout_us(n);
 }
 
-/* Returns a sent command, or else a queued one, or else one that waits for its window, or NULL. */
+/* Returns a sent command, or else a queued one, or else a command that waits for its window, or
+ * NULL. */
 static struct pending *find_any_pending(const struct proposals *p)
 {
     if (!TAILQ_EMPTY(&p->sent)) {
@@ -653,7 +654,7 @@ static void expire_command(struct node *n, struct pending *x, uint64_t now_us)
         return;
     }
     const enum err err = timeout_error(n, find_sending_call(p, x));
-    /* If reply is NULL, nobody waits for the command, or it has already been retained once. */
+    /* If reply is NULL, no caller waits for the command, or it has already been retained once. */
     if (send_window_must_retain(&p->windows, x) && x->sends > 0 && x->reply != NULL) {
         /* The entry still has to be applied, so the command stays in its window without a caller.
          * Otherwise, a short timeout would let a user send any amount of work. */
@@ -687,7 +688,7 @@ void proposals_tick(struct node *n, uint64_t now_us)
 uint64_t proposals_deadline(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    /* Retransmission has no timer of its own. It relies on a tick for each slot of the wheel while
+    /* Retransmission has no separate timer. It relies on a tick for each slot of the wheel while
      * any command is pending. */
     uint64_t at = wheel_slot_deadline(&p->deadlines);
     return p->delay_until_us != 0 ? min_u64(at, p->delay_until_us) : at;

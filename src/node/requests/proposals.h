@@ -45,7 +45,7 @@ struct pending {
     uint64_t sent_us;      /* Time of the latest send. */
     uint32_t sends;        /* If 0, the command cannot have committed. */
     int64_t first_sent_ms; /* Cluster time of the first send. */
-    node_reply_fn reply;   /* NULL if nobody waits for the result. */
+    node_reply_fn reply;   /* NULL if no caller waits for the result. */
     void *ctx;
 };
 
@@ -160,7 +160,8 @@ void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, en
 /* Completes the pending command, if any, that matches an applied entry. */
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome);
-/* Queues the sent commands again for the new leader, and fails those that may not be forwarded. */
+/* Queues the sent commands again for the new leader, and fails the commands that may not be
+ * forwarded. */
 void proposals_leader_changed(struct node *n);
 /* Resolves pending commands that may be covered by a newly installed snapshot. */
 void proposals_on_snapshot_installed(struct node *n);

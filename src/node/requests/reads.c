@@ -327,7 +327,7 @@ static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struc
     struct pending_read *x;
     while ((x = take(n)) != NULL) {
         /* Most reads complete when they are first woken. They must not wait behind the reads that
-         * keep blocking again, which therefore have a lane of their own. */
+         * keep blocking again, which therefore have a separate lane. */
         read_lanes_add(&n->reads, x->owner, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW,
                        x);
         x->was_woken = true;

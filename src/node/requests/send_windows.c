@@ -94,8 +94,8 @@ void send_window_record_cost(struct send_windows *all, const struct pending *x,
     /* The size already accounts for the instructions that store large arguments. */
     uint64_t observed = instructions - min_u64(instructions, x->content.size / 2);
     /* The estimate of an ordinary user is cautious: it starts from the maximum, and has a lower
-     * bound that follows from GROWTH_FACTOR. That of an exempt user is not, because a high estimate
-     * gets its commands rejected instead of delayed. */
+     * bound that follows from GROWTH_FACTOR. The estimate of an exempt user is not, because a high
+     * estimate gets its commands rejected instead of delayed. */
     if (slot->window->user != SHARE_EXEMPT) {
         cost->instructions = get_cost(all, slot->cost_index, now_us);
         observed = max_u64(observed, WINDOW_BYTES / GROWTH_FACTOR / slot->position);

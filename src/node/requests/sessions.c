@@ -240,9 +240,9 @@ static bool first_expiry(const struct sessions *s, enum record_kind kind, int64_
     return true;
 }
 
-/* Returns true if an idempotency key that has no record may have had one that is now gone. That is
- * possible if the command was first sent about ttl_ms ago, or if the table is full and even its
- * oldest record was stored after the command was first sent. */
+/* Returns true if an idempotency key that has no record may have had a record that is now gone.
+ * That is possible if the command was first sent about ttl_ms ago, or if the table is full and even
+ * its oldest record was stored after the command was first sent. */
 static bool may_be_evicted(const struct sessions *s, const struct entry *e)
 {
     /* Leave a margin: after a full cluster restart, the original entry's timestamp can be up to a

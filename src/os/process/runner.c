@@ -309,7 +309,7 @@ static bool has_running_copy(const struct runner *r, const struct job *j)
     return false;
 }
 
-/* Starts a queued job once the other copy has ended. After the deadline, the job fails instead,
+/* Starts a queued job once the other copy has finished. After the deadline, the job fails instead,
  * because a second copy is then pointless and could outlast the lease. */
 static void start_if_unblocked(struct runner *r, struct job *j)
 {

@@ -42,7 +42,7 @@ uint64_t supervisor_cleanup_limit_us(pid_t pid)
 }
 
 /* Identifies a supervisor by its command line. Until it calls exec, it has the command line of the
- * node, which is also that of the calling guardian. */
+ * node, which is also the command line of the calling guardian. */
 static bool is_supervisor(pid_t pid)
 {
     char path[64], theirs[256] = "", ours[256] = "";

@@ -35,8 +35,8 @@ static void parse_statuses(struct reader *r, struct http_server_rule *rule)
     rule->statuses_count = count;
 }
 
-/* Parses one duration or {min, max}. The test's maximum is inclusive and that of a sim_span is not,
- * so the span ends 1 us later. */
+/* Parses one duration or {min, max}. The test's maximum is inclusive and a sim_span's maximum is
+ * not, so the span ends 1 us later. */
 static void parse_latency(struct reader *r, struct sim_span *latency)
 {
     bool range = reader_peek(r) == WIRE_ARRAY;

@@ -63,7 +63,7 @@ static void on_state(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         struct node_state s = read_state(reply->result);
         if (s.is_leader && s.term > request->best_term) {
-            /* Even a leader that is not ready supersedes those of earlier terms. */
+            /* Even a leader that is not ready supersedes the leaders of earlier terms. */
             const bool is_eligible = s.ready || !request->ready_only;
             request->best_term = s.term;
             request->best_node = is_eligible ? query->node : 0;

@@ -280,7 +280,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     struct lane *l = ctx;
     struct relay *r = l->relay;
     l->blocked = false;
-    /* The target's socket first becomes writable when its connection attempt has ended. */
+    /* The target's socket first becomes writable when its connection attempt completes. */
     if (l == &r->forward && !r->connected) {
         if (socket_connect_result(fd) != 0) {
             close_relay(r);

@@ -13,7 +13,8 @@ enum { DRIFT_PPM_MIN = -999999, DRIFT_PPM_MAX = 9000000 };
 /* ---- links ----------------------------------------------------------------------------------- */
 
 /* Converts a mask of enum target_message to a mask with one bit for each enum sim_frame, whose
- * values include those of enum raft_message_type. TARGET_OTHER selects all that the table omits. */
+ * values include the values of enum raft_message_type. TARGET_OTHER selects all frames that the
+ * table omits. */
 static unsigned to_frame_mask(unsigned types)
 {
     static const struct {

@@ -189,8 +189,8 @@ void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const str
     struct target_sim *t = ctx;
     struct bytes command = node_test_entry_command(entry);
     size_t at = search_test_entry(t, pos.index);
-    /* Entries are applied in order, so one that is not beyond the last record has been recorded from
-     * another node. */
+    /* Entries are applied in order, so an entry that is not beyond the last record has been
+     * recorded from another node. */
     const bool is_recorded = at < t->test_entries_count;
     if (command.data == NULL || is_recorded) {
         return;

@@ -96,7 +96,8 @@ static int core_cluster_call(lua_State *L)
         return request_wait(L, "cluster_call", &params);
     }
     buffer_close(&params);
-    /* A payload can be too large by chance, but one that cannot be encoded is a programming error. */
+    /* A payload can be too large by chance, but a payload that cannot be encoded is a programming
+     * error. */
     return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
                                 : report_usage_error(L, errmsg.text);
 }

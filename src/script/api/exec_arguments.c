@@ -152,7 +152,7 @@ static struct strings push_env(lua_State *L, const struct task *task, int index)
     if (!given) {
         return s;
     }
-    /* Of two variables with the same name, the later one takes effect. */
+    /* If two variables have the same name, the later one takes effect. */
     for (lua_pushnil(L); lua_next(L, index) != 0 && s.count < s.capacity;) {
         /* check_text() would convert a numeric key in place, which breaks lua_next(). */
         exec_check_usage(L, lua_type(L, -2) == LUA_TSTRING, "env names must be strings");

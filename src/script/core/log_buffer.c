@@ -151,7 +151,7 @@ void log_buffer_remove_app(struct log_buffer *lb, const char *app)
 }
 
 /* Returns the source of an app, which is created if necessary. At LOG_BUFFER_APPS_MAX, a new source
- * displaces the one that has been silent for longest. */
+ * displaces the source that has been silent for longest. */
 static struct source *ensure_source(struct log_buffer *lb, const char *app)
 {
     struct source *s, *quietest = SLIST_FIRST(&lb->sources);

@@ -33,8 +33,8 @@ struct source_file {
 
 static uint64_t hash_spec(const struct script_app *spec)
 {
-    /* The final NULL adds one round of hashing, which keeps the hash equal to that of release 0.9.
-     * That release shows the hash and saves it to disk. */
+    /* The final NULL adds one round of hashing, which keeps the hash equal to the hash of release
+     * 0.9. That release shows the hash and saves it to disk. */
     const char *const texts[] = {spec->path, spec->source, spec->lua_path, spec->lua_path_extra,
                                  NULL};
     uint64_t hash = XXH3_64bits_withSeed(spec->files.data, spec->files.size, spec->kind);

@@ -10,8 +10,8 @@
  * and call_key. */
 void dead_tasks_add(const struct task *task, const char *message);
 
-/* Removes the records with the same origin as a task that has just been spawned, except those of
- * another call_key: a task for one key of mk.kv.follow does not redo the work for another. */
+/* Removes the records with the same origin as a task that has just been spawned, except records
+ * with another call_key: a task for one key of mk.kv.follow does not redo the work for another. */
 void dead_tasks_on_spawn(const struct task *task);
 /* Removes the record of a task whose error the script has retrieved. */
 void dead_tasks_on_join(const struct task *task);

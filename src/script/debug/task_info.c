@@ -164,7 +164,7 @@ static void add_caller(const char *file, const char *line, struct script_call_si
 }
 
 /* Adds the next outer frame. out->is_library is true until a frame of the script has been added, and
- * the innermost frame of the library stands in for the script's line until then. */
+ * the innermost frame of the library substitutes for the script's line until then. */
 static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
 {
     if (out->is_library && is_library_frame(frame)) {
@@ -226,8 +226,8 @@ static void format_call(const lua_Debug *frame, char out[TASK_WHERE_MAX])
 }
 
 /* Updates the locations and the call with the next outer frame. Until a line of the script has been
- * found, each named library function replaces the call, so the one that the script called remains.
- * A C function counts only if no other call is known. */
+ * found, each named library function replaces the call, so the function that the script called
+ * remains. A C function counts only if no other call is known. */
 static void summarize_frame(const lua_Debug *frame, struct stack_summary *s)
 {
     if (is_script_frame(frame)) {

@@ -405,7 +405,7 @@ static bool restore_discarded(struct trace *t, struct bytes discarded)
         }
         struct traced_app *app = ensure_app(t, name);
         app->discarded_us = max_u64(app->discarded_us, read_u64(&r));
-        /* The loss precedes every record, so only a reader that starts at position 0 is told of
+        /* The loss precedes every record, so only a reader that starts at position 0 is notified of
          * it. */
         app->discarded_seq = max_u64(app->discarded_seq, 1);
     }

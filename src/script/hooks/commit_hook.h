@@ -59,7 +59,7 @@ void commit_hook_init(struct hook *hook, const struct hook_spec *spec, const str
 void commit_hook_start(struct hook *hook);
 /* Ends the delivery to a hook that has been removed. Its last call may still be running. */
 void commit_hook_stop(struct hook *hook);
-/* Leaves the position of a removed hook to its successor, after its last call has ended. */
+/* Leaves the position of a removed hook to its successor, after its last call finishes. */
 void commit_hook_release(struct hook *hook);
 
 /* Starts a call if the hook is idle and has an entry or a gap to handle. */

@@ -22,8 +22,8 @@
 bool hook_wants_event(const struct hook *hook, const struct script_event *event)
 {
     /* A recovered event describes the state in which the node has started. It is not a change, so
-     * it goes only to the hooks that expect the current state: those that an app registers while it
-     * starts or applies settings, and those with the option `replay`. */
+     * it goes only to the hooks that expect the current state: the hooks that an app registers
+     * while it starts or applies settings, and the hooks with the option `replay`. */
     return hook->kind == HOOK_EVENT && hook->state == HOOK_ON &&
            strcmp(hook->event, event->name) == 0 &&
            (!event->is_recovered || hook->is_declared || hook->events.replay);

@@ -14,7 +14,7 @@ enum event_state {
     STATE_ONLINE, /* tracked per node */
 };
 
-/* The events for which an app's hooks run one at a time. Presence has a group of its own, so that
+/* The events for which an app's hooks run one at a time. Presence has a separate group, so that
  * an unreachable member cannot delay a demotion. */
 enum event_group { GROUP_NONE, GROUP_ELECTION, GROUP_PRESENCE, GROUPS_COUNT };
 

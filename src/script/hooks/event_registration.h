@@ -12,7 +12,7 @@ void event_hook_stop(struct hook *hook);
 /* Moves the pending events of a replaced hook to its replacement. */
 void event_hook_inherit_queue(struct hook *hook, struct hook *old);
 
-/* Retains an event for event_hook_catch_up(). Skips custom events, except those that apps
+/* Retains an event for event_hook_catch_up(). Skips custom events, except the events that apps
  * submit to the event history before the manager has started. */
 void hooks_retain_recent(struct script_host *host, struct queued_event *queued);
 /* Queues the events after after_seq, so that an app that waits while it loads or applies settings

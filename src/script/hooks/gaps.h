@@ -26,7 +26,7 @@ struct gaps {
     uint32_t count;
 };
 
-/* Adds a gap, or widens the one that the hook already has. */
+/* Adds a gap, or widens the hook's existing gap. */
 void gaps_add(struct gaps *all, const struct gap *gap);
 /* Removes the gaps of an app that end at the index, and returns their number. Unless `hook` is empty,
  * it selects one hook. */

@@ -1,5 +1,5 @@
 /* The health problems of hooks and of the callbacks that Lua modules repeat: failures, lag and missed
- * entries. An operator can resolve those of a commit hook by skipping an entry. */
+ * entries. An operator can resolve a commit hook's problems by skipping an entry. */
 #ifndef MK_SCRIPT_HOOKS_HEALTH_H
 #define MK_SCRIPT_HOOKS_HEALTH_H
 

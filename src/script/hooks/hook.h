@@ -14,7 +14,7 @@
  *   staged    Its app is loading beside an earlier generation, and it receives nothing yet.
  *   active    It is on host->hooks. The hooks of an app that is not staged begin here.
  *   removed   It receives nothing more, but its last call may still be running.
- *   released  That call has ended, and the hook can be garbage collected.
+ *   released  That call has finished, and the hook can be garbage collected.
  *
  * invariants.c states which combinations of the fields of a hook exist. */
 #ifndef MK_SCRIPT_HOOKS_HOOK_H
@@ -109,7 +109,7 @@ void hooks_open(lua_State *L);
 /* Registers the function on top of the stack, and removes any hook of the app with the same event
  * and name. Stack: [-1, +1 (hook)]. Raises: out of memory. */
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
-/* Ends the delivery to a hook. hook_dispatch() releases it once its last call has ended. Does
+/* Ends the delivery to a hook. hook_dispatch() releases it once its last call finishes. Does
  * nothing if it has already been removed. */
 void hook_remove(struct hook *hook);
 /* Sets the name, and the task label that contains it. */

@@ -83,7 +83,7 @@ void hook_invoke(struct hook *hook, lua_CFunction start, void *arg)
 bool hook_can_dispatch(const struct hook *hook)
 {
     /* A main chunk or a handler of settings that has only been preempted may yet register a hook that
-     * must run first, or remove one whose position this hook needs. */
+     * must run first, or remove a hook whose position this hook needs. */
     if (hook_is_repeated(hook) && (hook->app->state == APP_STARTING || hook->app->defers_hooks)) {
         return false;
     }
@@ -130,8 +130,8 @@ static void report_timeout(const struct hook *hook, const struct task *task)
                     hook->app->errors + 1);
 }
 
-/* Returns true if the call was cut short by a planned stop, such as that of its app, and not by an
- * error in one of its tasks. */
+/* Returns true if the call was cut short by a planned stop, such as the stop of its app, and not by
+ * an error in one of its tasks. */
 static bool was_stopped_by_plan(const struct task *task)
 {
     return task->ending.is_interrupted ||

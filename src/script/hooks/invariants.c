@@ -230,7 +230,7 @@ static void check_tenure(const struct hook *hook)
     }
 }
 
-/* An active leadership is that of the view, is not being transferred, and has its lease watched. */
+/* An active leadership matches the view, is not being transferred, and has its lease watched. */
 static void check_leadership(const struct script_host *host)
 {
     const struct leadership *l = &host->leadership;

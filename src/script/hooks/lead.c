@@ -312,7 +312,7 @@ static bool wait_for_cleanup(struct hook *hook)
         return false;
     }
     uint64_t now_us = host_now_us(host);
-    /* An awaited cleaner has a time limit of its own, so PATIENCE_US counts only once it is
+    /* An awaited cleaner has its own time limit, so PATIENCE_US counts only once it is
      * overdue. */
     if (lead->blocked_us == 0 || (cleaner != NULL && cleaner->cleaner.is_awaited)) {
         lead->blocked_us = now_us;

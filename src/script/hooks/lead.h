@@ -6,7 +6,7 @@
  *
  * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish.
  *
- * Each call of the function is a tenure. After a tenure has ended, no other starts with the same
+ * Each call of the function is a tenure. After a tenure ends, no other starts with the same
  * token until the node has settled the fenced writes (node/requests/tenures.h).
  *
  * A tenure that defers commands has a cleaner: a daemon task that outlasts the tenure and ends when
@@ -38,7 +38,7 @@ struct leadership {
     uint64_t view_token;     /* token in the last view, even if the work is not active */
     uint64_t lease_until_us; /* end of the lease when it was last found valid */
     uint64_t ended_token;    /* token of the leadership being transferred, or 0 */
-    bool idle_wanted;        /* send "leader_idle" when the last task has ended */
+    bool idle_wanted;        /* send "leader_idle" when the last task ends */
     uint32_t tasks;          /* number of leader-only tasks */
     uint32_t cleaners;       /* number of awaited cleaners */
     bool is_hurried;         /* the transfer does not wait for cleaners */
@@ -50,7 +50,7 @@ struct leadership {
     void (*on_task_end)(struct task *task);   /* for such a task, or an awaited cleaner */
 };
 
-/* What follows a failed tenure: another one on this node, an election, or nothing. */
+/* Action after a failed tenure: another one on this node, an election, or nothing. */
 enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
 /* State of a while_leader hook's work. */

@@ -246,8 +246,8 @@ static void plan_resumption(struct app *app)
     if (replaces_running_version) {
         warn_of_repetitions(app);
     }
-    /* All positions of unnamed hooks move back, including those that stay idle. After a rollback,
-     * any of them may be the only record of where a removed hook has stopped. */
+    /* All positions of unnamed hooks move back, including positions that stay idle. After a
+     * rollback, any of them may be the only record of where a removed hook has stopped. */
     struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_of_app(p, app) && p->ordinal != 0 && !p->is_retired) {

@@ -62,7 +62,7 @@ void positions_begin_version(struct app *app);
 /* Called for a declared commit hook before it is listed. Assigns its ordinal. */
 void positions_declare(struct hook *hook);
 /* Leaves the position of a hook removed by new settings to the hooks of those settings, as if
- * it were that of an earlier generation. The hook must no longer be listed. */
+ * it belonged to an earlier generation. The hook must no longer be listed. */
 void positions_hand_over(struct hook *hook);
 
 /* Connects a subscribed hook with its position, and moves its cursor there, unless that has been
@@ -74,12 +74,12 @@ void positions_detach(struct hook *hook);
 void positions_detach_app(const struct app *app);
 /* Returns true if a crash would make the node forget a new hook of the app. */
 bool positions_await_save(const struct app *app);
-/* Retires the idle positions of an app. Deletes those that only versions before oldest_version have
- * used, and those whose hook the running script has removed. Returns false, and does nothing, if one
- * of the app's hooks has yet to be attached. */
+/* Retires the idle positions of an app. Deletes the positions that only versions before
+ * oldest_version have used, and the positions whose hook the running script has removed. Returns
+ * false, and does nothing, if one of the app's hooks has yet to be attached. */
 bool positions_retire(struct script_host *host, const char *name, uint64_t oldest_version);
 
-/* Appends the contents of the file. Unless is_exact is set, the indexes may remain those of the last
+/* Appends the contents of the file. Unless is_exact is set, the indexes may remain as in the last
  * export if the hooks have only passed entries that they do not receive. */
 void positions_export(struct script_host *host, bool is_exact, struct buffer *out);
 /* Reports the end of an attempt to save the last export. */

@@ -40,8 +40,8 @@ void states_catch_up(struct hook *hook);
  * that preceded the app's start or its latest settings. */
 bool states_is_catching_up(const struct app *app);
 
-/* Dequeues the event for the next call of a hook in a group, after dropping those that rules 2 and
- * 4 exclude. Returns NULL if it is not the hook's turn. The event is valid until
+/* Dequeues the event for the next call of a hook in a group, after dropping the events that rules 2
+ * and 4 exclude. Returns NULL if it is not the hook's turn. The event is valid until
  * states_end_call(). */
 const struct queued_event *states_begin_call(struct hook *hook);
 /* Passes the turn on. If the call has not succeeded and the hook is still on, its event is queued

@@ -6,7 +6,7 @@
 #include "script/http/serve.h"
 
 enum {
-    RUNNING_MAX = 2048,       /* all running requests, including those of exempt callers */
+    RUNNING_MAX = 2048,       /* all running requests, including requests from exempt callers */
     USERS_CAPACITY = 512,     /* running requests that are divided among users (auth/share.h) */
     GUARANTEED_PER_LANE = 16, /* running requests that a lane may have despite both limits */
 };

@@ -552,8 +552,8 @@ static void dispatch_request(struct script_host *host, struct served *s)
         finish_request(s);
         return;
     }
-    /* A request that comes here again already has its slot. One that gets none stays in its lane
-     * until serve_dispatch_deferred() admits it. */
+    /* A request that comes here again already has its slot. A request that gets none stays in its
+     * lane until serve_dispatch_deferred() admits it. */
     if (s->slot.lane == NULL && !request_lanes_enter(&host->lanes, s, s->route->id)) {
         s->deferred_us = host_now_us(host);
         return;

@@ -15,8 +15,8 @@ enum served_mode {
     SERVED_STREAMING, /* The status and the headers have been sent. */
 };
 
-/* A request, from its arrival until it has been rejected or its handler has ended. It is in one of
- * these places:
+/* A request, from its arrival until it has been rejected or its handler has finished. It is in one
+ * of these places:
  *
  *   host->inbox          It has not been dispatched yet.
  *   host->lanes          Too many handlers are running (request_lanes.h).

@@ -1,4 +1,5 @@
-/* The contents of an HTTP request to a route: who may make it, and what its handler receives. */
+/* The contents of an HTTP request to a route: which callers may make it, and what its handler
+ * receives. */
 #ifndef MK_SCRIPT_HTTP_SERVED_H
 #define MK_SCRIPT_HTTP_SERVED_H
 

@@ -37,7 +37,7 @@ static bool has_ngx(struct bytes source, const char *suffix)
 /* Returns true if the source appears to use `ngx` without testing whether it exists. */
 static bool needs_ngx(struct bytes source)
 {
-    /* What follows `ngx` in a test for its existence, such as `if ngx then`. */
+    /* Tokens that follow `ngx` in a test for its existence, such as `if ngx then`. */
     static const char *const tests[] = {"then", "and", "or", "==", "~=", ")"};
     if (!has_ngx(source, ".")) {
         return false;

@@ -1,5 +1,5 @@
-/* Changes of enum app_state, which follow from what the app's tasks do. Each change wakes the tasks
- * of the app manager. */
+/* Changes of enum app_state, which follow from the actions of the app's tasks. Each change wakes
+ * the tasks of the app manager. */
 #ifndef MK_SCRIPT_TASKS_APP_STATE_H
 #define MK_SCRIPT_TASKS_APP_STATE_H
 

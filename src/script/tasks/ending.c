@@ -8,8 +8,8 @@
 #include "script/debug/task_info.h"
 #include "script/tasks/failure.h"
 
-/* The stack of a task after its function has ended. The message handler is followed by the results,
- * or by the error that the task has raised. */
+/* The stack of a task after its function has finished. The message handler is followed by the
+ * results, or by the error that the task has raised. */
 enum { HANDLER_INDEX = 1, RESULT_INDEX, SECOND_RESULT_INDEX };
 
 static int on_step_done(lua_State *L, int status, lua_KContext ctx);
@@ -336,7 +336,7 @@ static bool must_await_work(lua_State *L, struct task *task)
     return stop_repeating_timers(task);
 }
 
-/* Takes the next step, after a wait or a call of the task's code has ended with `status`. */
+/* Takes the next step, after a wait or a call of the task's code ends with `status`. */
 static int on_step_done(lua_State *L, int status, lua_KContext ctx)
 {
     (void)ctx;
@@ -394,7 +394,7 @@ static bool are_results_an_error(lua_State *L)
            lua_toboolean(L, SECOND_RESULT_INDEX);
 }
 
-/* Continues ending_run_task() after the task's function has ended with `status`. */
+/* Continues ending_run_task() after the task's function ends with `status`. */
 static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 {
     const bool has_returned = status == LUA_OK || status == LUA_YIELD;

@@ -6,7 +6,8 @@
  * can outlive it. Each task therefore carries `work_id`, the ID of the exclusive work that it stems from.
  *
  * A task outside of that work shares its programs with a keeper, which is a helper within the work. The
- * work stops and awaits them like those of any child. Once it is ending, it accepts no keeper. */
+ * work stops and awaits them like the programs of any child. Once it is ending, it accepts no
+ * keeper. */
 #ifndef MK_SCRIPT_TASKS_EXCLUSIVE_H
 #define MK_SCRIPT_TASKS_EXCLUSIVE_H
 

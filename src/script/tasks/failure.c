@@ -314,7 +314,7 @@ static void fail_ancestor(lua_State *L, const struct task *task, struct task *an
 /* Returns true if the task's error fails neither its owner nor its call, because the work has given
  * up on the task and canceled it, for example after a timeout. A cancellation does not interrupt
  * running deferred functions, so it does not excuse their failure. A canceled block is excused
- * even then, because its caller has an error of its own. */
+ * even then, because its caller has its own error. */
 static bool is_excused(const struct task *task)
 {
     return task->canceled != ERR_OK && (task_has(task, TRAIT_BLOCK) || task->notice != NOTICE_LATE);

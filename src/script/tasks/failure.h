@@ -7,7 +7,7 @@
  * 2. If another task is joining the failed task, that task receives the error.
  * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled and
  *    could have caught it. This excludes errors that a task raises in response to the cancellation,
- *    and those of deferred functions that fail after it.
+ *    and errors of deferred functions that fail after it.
  * 4. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
  *    canceled and fails with the same error. In a superseded call, the error is only logged, and fails
  *    nothing outside of that call.

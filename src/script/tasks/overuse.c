@@ -145,7 +145,7 @@ void overuse_on_loop(const struct task *task, uint64_t until_us, const struct ta
 
 void overuse_on_request(const struct task *task, const char *method)
 {
-    /* Urgent tasks maintain leases, so their requests are not held against the app. */
+    /* Urgent tasks maintain leases, so their requests are not charged to the app. */
     if (!is_measured(task) || task->is_urgent) {
         return;
     }

@@ -1,5 +1,5 @@
-/* Names an app that takes too much of its node, and fails one whose tasks keep exhausting their CPU
- * limit. The limits themselves are enforced where the resources are acquired.
+/* Names an app that takes too much of its node, and fails an app whose tasks keep exhausting their
+ * CPU limit. The limits themselves are enforced where the resources are acquired.
  *
  * An app is busy if, in a period of 10 s, it occupies the script thread for 5 s or makes 25,000 reads
  * and writes, or one of its commit hooks writes and is never idle, or a subscription or `follow`

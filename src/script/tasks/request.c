@@ -78,7 +78,7 @@ static void copy_error_field(lua_State *L, const struct task *task, const char *
 }
 
 /* Pushes nil and the error of the node's reply. A state machine's error table arrives as the reply's result,
- * and can name a code of its own, a reason and the key of a conflict. */
+ * and can name its own code, a reason and the key of a conflict. */
 static int push_failure(lua_State *L, const struct task *task)
 {
     report_fail_reply(L, task->reply_err, task->reply_message);

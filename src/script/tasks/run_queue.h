@@ -2,7 +2,7 @@
  *
  * Apps run round-robin. A quantum runs the app's ready tasks in order, and ends when they have used
  * one time slice together, so an app gains nothing by having many tasks. The tasks that serve
- * clients with per-user limits follow in a queue of their own, with a second slice.
+ * clients with per-user limits follow in a separate queue, with a second slice.
  *
  * Code between two yields (a "burst") is atomic within its app. While a task is preempted, other
  * apps run, but the quanta of its app continue only that task.

@@ -23,8 +23,8 @@ void stalls_note_activity(struct task *task, uint64_t now_us)
 
 static void add_timeout(struct task_stalls *stalls, uint64_t since_us, uint64_t now_us)
 {
-    /* A pause within the call must not count in addition to the call. One that has ended is
-     * withdrawn, and advancing active_us discards the one that is still in progress. */
+    /* A pause within the call must not count in addition to the call. A completed pause is
+     * withdrawn, and advancing active_us discards the pause that is still in progress. */
     if (stalls->pause_end_us > since_us) {
         stalls->pause_us = stalls->previous_pause_us;
         stalls->pause_end_us = 0;

@@ -57,7 +57,7 @@ struct task_limit {
     } kind;
     const char *reason; /* static text for the kill */
 };
-/* What has ended a wait: nothing yet, the awaited event, the time limit or a cancellation. */
+/* Cause of the end of a wait: nothing yet, the awaited event, the time limit or a cancellation. */
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
 /* Registry keys: live tasks indexed by address, and the thread pool. */

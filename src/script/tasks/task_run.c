@@ -332,7 +332,7 @@ void task_force_finish(struct task *task)
 /* Closes the task's coroutines, innermost first, to run their <close> handlers. */
 static void close_threads(struct task *task)
 {
-    task->burst_us = 0; /* The handlers have a CPU budget of their own. */
+    task->burst_us = 0; /* The handlers have a separate CPU budget. */
     task->closing = true;
     preempt_begin(task);
     while (task->nest_count > 0) {

@@ -86,7 +86,7 @@ void sim_fs_drop_unsynced_names(struct sim_fs *fs)
     fs->lose_names = true;
 }
 
-/* Counts an operation for sim_fs_fail(). Returns true if it is the one that must fail. */
+/* Counts an operation for sim_fs_fail(). Returns true if this operation must fail. */
 static bool count_down_to_failure(struct sim_fs *fs, enum sim_fs_kind kind)
 {
     if ((fs->fail_kinds & kind) == 0 || fs->fail_nth == 0) {

@@ -204,8 +204,8 @@ static enum err resize(struct fs_file *file, uint64_t size, bool may_shrink)
         change.length = inode->size - size;
         change.data = alloc_zeroed(1, change.length);
     }
-    /* Bytes past the end of a file must be zero. The exchange zeroes those that are cut off, and
-     * saves them in the undo record. */
+    /* Bytes past the end of a file must be zero. The exchange zeroes the bytes that are cut off,
+     * and saves them in the undo record. */
     sim_fs_change_exchange(sim_fs_change_add(file->fs, change), 0, change.length);
     inode->size = size;
     return ERR_OK;

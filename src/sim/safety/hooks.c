@@ -30,7 +30,8 @@ void safety_hooks_started(struct safety *s, uint32_t host)
         }
     }
     h->cursors_count = kept;
-    /* The hooks of a new process must be told its term, if any, and that it does not lead. */
+    /* The hooks of a new process must be notified of its term, if any, and that it does not
+     * lead. */
     memset(h->election, 0, sizeof h->election);
     h->election[TERM_CHANGE] =
         (struct election_model){.term = h->term, .count = 1, .applies = h->term != 0};
@@ -192,7 +193,7 @@ static void check_election_call(struct safety *s, uint32_t host, struct bytes ca
     e->calls[app].term = term;
     /* A node that loses a leader and finds it again announces it twice in the same term, so a call
      * is extra only if there are more calls than events. Extra calls of step_down are allowed,
-     * because the observer does not see the one that precedes a shutdown. */
+     * because the observer does not see the event that precedes a shutdown. */
     const bool is_extra = term > e->term || (term == e->term && e->calls[app].count > e->count);
     if (is_older || (is_extra && event != STEP_DOWN)) {
         safety_fail(s, host, "hooks handle each election event once, in order",

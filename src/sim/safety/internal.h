@@ -93,7 +93,7 @@ struct host_model {
     struct election_model election[ELECTION_EVENTS];
 };
 
-/* What the cluster has agreed on at one log index. */
+/* The data that the cluster has agreed on at one log index. */
 struct committed {
     uint64_t hash;         /* prefix hash */
     raft_term term;        /* term in which the commit was first observed */
@@ -175,7 +175,7 @@ uint64_t safety_hash(uint64_t a, uint64_t b);
 void safety_time_check(struct safety *s, uint32_t host);
 
 /* log.c */
-/* Rebuilds the host's modeled log from what the node has recovered, and checks it. */
+/* Rebuilds the host's modeled log from the data that the node has recovered, and checks it. */
 void safety_log_started(struct safety *s, uint32_t host);
 /* Records a log truncation requested by the Raft core. */
 void safety_log_truncated(struct safety *s, uint32_t host, raft_index from);
@@ -223,7 +223,7 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run);
 void safety_load_check(struct safety *s, uint32_t host);
 
 /* durable.c */
-/* Checks that the recovered state includes all that the host has promised. Call it after
+/* Checks that the recovered state includes everything that the host has promised. Call it after
  * safety_log_started(). */
 void safety_durable_started(struct safety *s, uint32_t host);
 /* Records that a durable snapshot has replaced the host's log. */

@@ -319,7 +319,7 @@ static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
     }
     const struct raft_message *m = &s->decoded.message;
     if (is_prevote(m)) {
-        return; /* A pre-vote binds nobody, and its term need not be durable. */
+        return; /* A pre-vote is not binding, and its term need not be durable. */
     }
     if (m->type == RAFT_MESSAGE_VOTE) {
         check_vote(s, host, m->term, s->options.ids[host]);

@@ -72,7 +72,7 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run)
                     "%s started while another program with token %" PRIu64 " was running",
                     run->name, m->token);
     }
-    /* Any attempt counts as the cleanup, even one that fails. If the next holder starts before a
+    /* Any attempt counts as the cleanup, even if it fails. If the next holder starts before a
      * retry, track_holder() still reports the overlap, because the retry has the older token. */
     m->needs_cleanup = is_work;
 }

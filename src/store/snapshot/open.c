@@ -138,8 +138,8 @@ static enum err reconcile(struct store *s, struct errmsg *errmsg)
 /* ---- Cleanup --------------------------------------------------------------------------------- */
 
 /* Removes the snapshots before the selected one, and sets aside the corrupt snapshots after it.
- * Also removes the temporary files, except that of a resumed transfer. valid_count is the result of
- * select_snapshot(). */
+ * Also removes the temporary files, except the file of a resumed transfer. valid_count is the
+ * result of select_snapshot(). */
 static enum err remove_stale_files(const struct store *s, const struct listing *l,
                                    size_t valid_count, struct errmsg *errmsg)
 {

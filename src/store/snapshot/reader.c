@@ -114,8 +114,8 @@ void snapshot_reader_close(struct snapshot_reader *r)
 
 /* ---- blocks --------------------------------------------------------------------------------- */
 
-/* Checks that the block has exactly count pairs in ascending key order, which continues that of the
- * previous block. Updates r->last_key and r->content_bytes. */
+/* Checks that the block has exactly count pairs in ascending key order, which continues the order
+ * of the previous block. Updates r->last_key and r->content_bytes. */
 static bool validate_pairs(struct snapshot_reader *r, struct bytes pairs, uint32_t count)
 {
     struct bytes key, value, previous = buffer_bytes(&r->last_key);

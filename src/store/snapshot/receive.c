@@ -158,7 +158,7 @@ static void verify_run(struct executor_job *job)
     }
 }
 
-/* Submits the job again until the verification has ended, and then completes the final chunk. */
+/* Submits the job again until the verification has finished, and then completes the final chunk. */
 static void verify_done(struct executor_job *job)
 {
     struct receiver *r = (struct receiver *)((char *)job - offsetof(struct receiver, job));

@@ -243,7 +243,7 @@ local function collect_reasons()
 end
 
 -- Publishes the reasons in the app's status. The report has the version of the drain record that it answers,
--- or 0 for none. `moonkeeper drain` can therefore tell an app that has finished its work from one that has
+-- or 0 for none. `moonkeeper drain` can therefore tell an app that has finished its work from an app that has
 -- not seen the record yet and may still start more.
 local function report_loop(changed)
   while true do

@@ -32,7 +32,7 @@ end
 ---@field metatable table? The original metatable of `parent`.
 ---@field values table
 
--- Returns the unchecked values by the table that contains them, with what is needed to restore that table.
+-- Returns the unchecked values by the table that contains them, with the data needed to restore that table.
 ---@param validation config.Errors
 ---@return config_check.Group[]
 local function group_unchecked(validation)

@@ -17,7 +17,7 @@ local ENTRIES_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit
 --- The progress of the instances that one call of apply() stops.
 ---@class reconciler.Stops
 ---@field pending table<string, true> Names of the instances that are still stopping.
----@field removals integer Number of those whose entries were removed.
+---@field removals integer Number of stopping instances whose entries were removed.
 ---@field changed table Event that is set whenever an instance has stopped.
 ---@field err any First error of the action `stop`.
 

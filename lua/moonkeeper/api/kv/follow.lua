@@ -69,7 +69,7 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
   if not watch then
     error(err, 0)
   end
-  local listed = {} -- names in the current listing; nil after the listing has ended
+  local listed = {} -- names in the current listing; nil after the listing is complete
   local function update(name, value, version)
     if versions[name] == version then
       return

@@ -38,7 +38,7 @@ local FAILOVER_MS = ELECTION_MS + ELECTION_MS // 10 -- includes the votes and th
 local STEP_MS = 100 -- precision of the default TTLs and of the values in error messages
 local STEPS_MAX = 1 << 32 -- upper bound of budget.find_shortest_ms()
 
--- Relative rates of a clock that runs 10% slow and of one that runs 10% fast.
+-- Relative rates of a clock that runs 10% slow and of a clock that runs 10% fast.
 local SLOW_RATE <const> = 9
 local FAST_RATE <const> = 11
 

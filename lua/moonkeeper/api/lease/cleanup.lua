@@ -244,7 +244,7 @@ local function renew_with_proof(lease)
     local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
     lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
   end
-  -- A renewal that was already under way does not carry the proof, so one may not suffice.
+  -- A renewal that was already in progress does not carry the proof, so one may not suffice.
   repeat
     if not lease:renew() then
       return false
@@ -269,8 +269,8 @@ local function bind_to_cleanup_proof(lease)
 end
 
 -- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has run. It
--- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a proof of its
--- own, which no command reveals, and has to expire.
+-- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a separate proof,
+-- which no command reveals, and has to expire.
 local function bind_to_separate_proofs(enclosing_holds)
   for _, hold in ipairs(enclosing_holds) do
     if not hold.lease.has_cleanup_proof then
@@ -326,7 +326,7 @@ local function warn_if_tolerance_is_lost(lease)
   })
 end
 
--- The runs of a queue share a lease, so a command that one of them defers runs only after the last has ended.
+-- The runs of a queue share a lease, so a command that one of them defers runs only after the last run ends.
 local function warn_of_shared_lease(lease)
   local cause =
     "a function of the queue %s calls mk.exec.defer, whose command can run after the next run has started"

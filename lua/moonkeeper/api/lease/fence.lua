@@ -42,7 +42,7 @@ local function find_context()
 end
 
 --- Declares that a new child of the current task runs under a lease. Unless that lease has an exclusive
---- holder, the child has no default fence, not even that of the enclosing work.
+--- holder, the child has no default fence, not even the enclosing work's fence.
 function fence.enter_lease(task, lease)
   local outer = find_context()
   local context = { lead = outer.lead, work = outer.work }

@@ -154,7 +154,7 @@ end
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
-  -- The guard is told to return instead of being canceled. If the node were paused before a canceled guard
+  -- The guard is asked to return instead of being canceled. If the node were paused before a canceled guard
   -- ran again, that task would be reported as overdue.
   lease.is_work_finished = true
   lease.changed:set()
@@ -180,7 +180,7 @@ local function release(lease)
   core.wait_task(guard_task) -- Returning would cancel it.
 end
 
--- Runs as `lease.work`. Calls fn(...), and records how it has ended for get_outcome().
+-- Runs as `lease.work`. Calls fn(...), and records how it ended for get_outcome().
 local function work(lease, fn, ...)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.

@@ -36,7 +36,7 @@ local observer = {} -- The node calls its on_spawn() and on_join() for the cover
 ---@field timer_tasks table<mk.Task, true> The covered tasks that are timers or their descendants.
 ---@field blocks_timer boolean? True if one of these has requested the lock again.
 ---@field was_sent boolean? True if the lock has been sent through a channel.
----@field process_ids integer[] The programs, including those that are still starting.
+---@field process_ids integer[] The programs, including programs that are still starting.
 local Hold = {}
 Hold.__index = Hold
 
@@ -296,7 +296,7 @@ local function finish_closing(hold)
   end
 end
 
--- Runs as a daemon task. A stopping app cancels that task as soon as the owner has ended, so the
+-- Runs as a daemon task. A stopping app cancels that task as soon as the owner ends, so the
 -- release is a deferred function, which first completes the wait if it was interrupted.
 local function release_after_programs(hold)
   core.defer(function()

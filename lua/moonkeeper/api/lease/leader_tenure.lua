@@ -1,7 +1,7 @@
 -- The cleanup commands of a tenure, which is one execution of leader-only work.
 --
--- The leader lease is too short to reserve time for the commands. They start when the tenure has
--- ended or the lease has expired, and the tenure's cleaner (src/script/hooks/lead.h) holds up
+-- The leader lease is too short to reserve time for the commands. They start when the tenure ends or the
+-- lease expires, and the tenure's cleaner (src/script/hooks/lead.h) holds up
 -- whatever must follow them. `lead` is the holder object that the work has received.
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
@@ -55,7 +55,7 @@ function Tenure:finish()
   core.restart_tenure(self.cleaner, "a cleanup command has ended")
 end
 
--- Runs as `tenure.cleaner`. The node wakes it from core.park() when the tenure has ended.
+-- Runs as `tenure.cleaner`. The node wakes it from core.park() when the tenure ends.
 local function clean(tenure, key)
   while core.has_tenure(tenure.cleaner) do
     core.park()

@@ -1,2 +1,2 @@
--- Maps a task to another one that owns the leases which it grants. Any other task owns them itself.
+-- Maps a task to another task that owns the leases which it grants. Any other task owns them itself.
 return setmetatable({}, { __mode = "k" })

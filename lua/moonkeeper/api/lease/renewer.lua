@@ -10,8 +10,8 @@
 -- would not detect that it can take over.
 --
 -- A *bound* lease is released early by a proof: the node's exit proof, or the cleanup proof `lease.proof`
--- once a renewal has carried its hash. Leases of clients are not bound. A *relaxed* lease, such as that of a
--- waiter far back in a lock's queue, is renewed after between 1/3 and 2/3 of its TTL.
+-- once a renewal has carried its hash. Leases of clients are not bound. A *relaxed* lease, such as the lease
+-- of a waiter far back in a lock's queue, is renewed after between 1/3 and 2/3 of its TTL.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
@@ -184,7 +184,7 @@ local function divide_into_batches(renewals)
   return batches
 end
 
--- Runs as a task of its own for each command.
+-- Runs as a separate task for each command.
 ---@param self Renewer
 local function request(self, method, batch)
   local sent_ms = core.now_ms()

@@ -75,7 +75,7 @@ function catch_up.open_batch(watch, batch, next_index)
   catch_up.advance(watch)
 end
 
---- Discards a watch's queue. The watch then reads the discarded changes, and those of the log entries
+--- Discards a watch's queue. The watch then reads the discarded changes, and the changes of the log entries
 --- `first` through `last`, from the history.
 function catch_up.fall_behind(watch, first, last)
   local queue = watch.queue

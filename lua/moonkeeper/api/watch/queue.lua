@@ -14,7 +14,7 @@ local SLOT_BYTES = 48 -- a queue's reference to a change, in a table that may be
 ---@field [integer] QueuedChange The changes, at the positions `first` through `last`.
 ---@field first integer
 ---@field last integer
----@field bytes integer Size of the changes, including those that other queues share.
+---@field bytes integer Size of the changes, including changes that other queues share.
 ---@field taken_index integer Log index of the change that the reader has removed last.
 ---@field taken integer Number of changes with that index that the reader has removed.
 ---@field held QueuedChange[]? All queued changes, while bundled:etcd means to send them without the reader.

@@ -20,7 +20,7 @@ local function record(name, kind, version, message, fields)
   store.record(fields)
 end
 
--- Records how the rollout of `candidate` has ended, which only the query "history" tells.
+-- Records how the rollout of `candidate` ended, which only the query "history" reports.
 local function record_outcome(name, candidate)
   local history = core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
   if not history then
@@ -55,7 +55,7 @@ local function id_of(version)
   return version and version.id
 end
 
--- Returns true if the accepted version has been replaced by one that was not on trial.
+-- Returns true if the accepted version has been replaced by a version that was not on trial.
 local function is_rollback(old, new)
   if not old.current or not new.current then
     return false

@@ -75,7 +75,7 @@ function lapse.explain(record, lost)
   add_cause(record, durations_ms, settings)
 end
 
---- Completes a record about the leader lease, which has ended at the given monotonic time.
+--- Completes a record about the leader lease, which ended at the given monotonic time.
 function lapse.explain_leader(record, expired_ms)
   local measured = core.request "stalls"
   local durations_ms = {}

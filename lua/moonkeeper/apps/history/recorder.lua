@@ -67,7 +67,7 @@ local function on_leader_elected(ev)
   store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
--- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` is that of the
+-- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` comes from the
 -- step_down event, so there is one only if this node has stepped down itself.
 local function record_loss(ev, leader, cause, reason)
   local term = elected_terms[leader]

@@ -2,7 +2,7 @@
 -- formats.
 --
 -- Each election becomes one event, which also says why the previous leader was lost. Reports of the same
--- problem by several nodes become one event as well. Every other record is an event of its own.
+-- problem by several nodes become one event as well. Every other record is a separate event.
 --
 -- The records about leaders have a `term`, and name a node in `subject`. There are three kinds:
 --
@@ -101,7 +101,7 @@ local function find_process(elected, processes)
   return leading, has_restarted
 end
 
--- Returns why the leadership of a term has ended.
+-- Returns why the leadership of a term ended.
 local function find_cause(term, processes)
   local is_reported_by_leader = term.lost and term.lost.reason
   if is_reported_by_leader then

@@ -1,6 +1,6 @@
 -- Moves the leadership off a draining node, and lets it return if the leader-only work fails everywhere else.
 --
--- Two nodes take part, and each has its section below. The *old leader* is the draining node. It hands over
+-- Two nodes participate, and each has its section below. The *old leader* is the draining node. It hands over
 -- at once, but keeps its drain from completing until the work that was healthy on it has kept running
 -- elsewhere. Until the drain is complete, it is a *fallback*: a node to which the leadership can return. The
 -- *new leader* looks for fallbacks when work fails, and asks one to lead again after the other voters have

@@ -84,7 +84,7 @@ local function is_healthy_follower(status, tolerance)
   return tolerance.wrong_clock or core.clock_error_ms(status.wall_ms) == 0
 end
 
---- Returns the other healthy voters as { id, apps, count }, starting with the one that runs the most apps.
+--- Returns the other healthy voters as { id, apps, count }, starting with the voter that runs the most apps.
 --- `apps` has the generation of each running app. A witness is never listed.
 ---@param tolerance transfer.Tolerance
 function transfer.list_voters(deployed, tolerance)

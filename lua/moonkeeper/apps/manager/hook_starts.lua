@@ -105,8 +105,8 @@ local function was_purged(record, history)
   return oldest.version <= known_version and oldest.id > known_id
 end
 
--- Goes back from a version to the last one that this node has run, and returns the log index of the earliest
--- accepted deployment on the way. The `id` of a version is the log index of its deployment.
+-- Goes back from a version to the last version that this node has run, and returns the log index of the
+-- earliest accepted deployment on the way. The `id` of a version is the log index of its deployment.
 local function find_first_missed(record, history, version)
   local stored = {}
   for _, other in ipairs(history.versions) do

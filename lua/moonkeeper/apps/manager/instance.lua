@@ -6,8 +6,8 @@
 --
 -- A `version` is a record of machines/apps.sm.lua. For outdated versions, see deploy/outdated.lua.
 --
--- The *accepted* version has passed its trial, and the *outgoing* version is the one that a load replaces.
--- `host` is the C runtime that runs the apps. A load passes through these layers:
+-- The *accepted* version has passed its trial, and the *outgoing* version is the one that a load
+-- replaces. `host` is the C runtime that runs the apps. A load passes through these layers:
 --
 --   load_accepted() or load_candidate()   the former reports the outcome as a health problem
 --   load()                                may try a second time, without the outgoing version's state

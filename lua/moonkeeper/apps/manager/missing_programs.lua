@@ -18,7 +18,7 @@ local MISSING_MAX = 100
 local PRIVATE_DIRECTORIES = { "/tmp/", "/var/tmp/", "/dev/" }
 
 -- Each argument has one path per line, and is examined by its own process. Prints the missing paths.
--- `test` does not distinguish them from those that the node may not access, so `ls` is asked for the reason.
+-- `test` does not distinguish them from paths that the node may not access, so `ls` is asked for the reason.
 local SCRIPT = [[
 set -f
 IFS='

@@ -187,7 +187,7 @@ local function review_all()
   return delay_ms
 end
 
--- During a shutdown, the host starts no further calls. The positions are saved after the last call has ended,
+-- During a shutdown, the host starts no further calls. The positions are saved after the last call finishes,
 -- so that a clean stop repeats no entry.
 core.on("shutdown", function()
   local deadline_ms = core.now_ms() + STOP_MS

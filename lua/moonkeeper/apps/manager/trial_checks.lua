@@ -3,7 +3,7 @@
 -- The trial consists of named checks that each return pass, wait or fail. The version is rejected as soon as
 -- one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
 --
--- Exclusive work that the new version adds may not start until the work that it removes has ended. Such a
+-- Exclusive work that the new version adds may not start until the work that it removes ends. Such a
 -- wait is a *conflict*, and extends the trial.
 local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
 local core = require "moonkeeper.core"

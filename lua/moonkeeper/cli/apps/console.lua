@@ -37,7 +37,7 @@ local function is_incomplete(source)
   if not statement_error then
     return false
   end
-  -- The compiler's message ends with "near <eof>" if the source has ended too early.
+  -- The compiler's message ends with "near <eof>" if the source ends too early.
   return statement_error:find "<eof>$" ~= nil or expression_error:find "<eof>$" ~= nil
 end
 

@@ -89,7 +89,7 @@ local function check_on_nodes(name, bundle)
       "the app exceeds %d KiB, so the nodes do not look for missing programs or conflicting names"
     cli.note(note:format(BUNDLE_BYTES_MAX >> 10))
   end
-  -- If even the settings are too large to send to another node, the policy needs a request of its own.
+  -- If even the settings are too large to send to another node, the policy needs a separate request.
   if #encoded > BUNDLE_BYTES_MAX then
     findings.policy = fetch_without_bundle(name).policy
   end

@@ -86,8 +86,8 @@ local function is_failure(outcome)
 end
 
 -- Subjects have the same class if they agree in their first directory, and in whether they contain a digit.
--- A directory with a digit in its name is ignored. The class of "order/17" is "order/0", and that of "config"
--- is empty.
+-- A directory with a digit in its name is ignored. The class of "order/17" is "order/0", and the class of
+-- "config" is empty.
 local function classify_subject(subject)
   local directory = subject:match "^[^%d/]*/" or ""
   if subject:find "%d" then
@@ -181,7 +181,7 @@ local function add_action(batch, action, site)
   batch.groups[key] = items
 end
 
--- Adds the selected records to a batch, except those that ended before `ended_after_us`.
+-- Adds the selected records to a batch, except records that ended before `ended_after_us`.
 local function add_records(reader, batch, id, records, ended_after_us)
   for _, record in ipairs(cli.decode(records)) do
     local action, site = to_action(id, record)

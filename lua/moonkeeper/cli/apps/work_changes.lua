@@ -160,9 +160,9 @@ function work_changes.fetch_for_rollback(name, old, new)
   if not old_app or not new_app then
     return nil
   end
-  -- app_check returns the policy of the running version, which is the new one, and that of the bundle that it
-  -- is given. The replaced version may be faulty, so it is given only if it has another script, and thus may
-  -- have another policy.
+  -- app_check returns the policy of the running version, which is the new one, and the policy of the bundle
+  -- that it is given. The replaced version may be faulty, so it is given only if it has another script, and
+  -- thus may have another policy.
   local checked = old_app.path == new_app.path and { config = {} } or old_app
   local LEADER <const> = nil
   local reply = ask("app_check", LEADER, name, cli.binary(cli.to_msgpack(checked)), limit_ms)

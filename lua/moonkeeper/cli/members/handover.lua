@@ -207,7 +207,7 @@ function Handover:run()
   end
   local work = list_work(status)
   -- An app reports its runs only in answer to a drain record, which has not been written yet. No app has
-  -- answered the highest version, so the result is true only if no app takes part in drains.
+  -- answered the highest version, so the result is true only if no app participates in drains.
   local _, have_all_answered = find_runs(status, math.maxinteger)
   if #work == 0 and have_all_answered and not self.is_draining then
     return

@@ -2,7 +2,7 @@
 --
 -- A match has two phases. First, the patterns call each other and build a chain of captures. Captures are
 -- immutable, so backtracking has nothing to undo. If the match succeeds, the captures are then evaluated to
--- values. The names of the functions and operators are those of LPeg's manual.
+-- values. The names of the functions and operators follow LPeg's manual.
 --
 -- These parameters occur throughout:
 --   m      The match: m.subject is the text, and m[1], m[2], ... are the extra arguments of lpeg.match.

@@ -1,5 +1,5 @@
 -- The warnings that depend on where a call is made: in a hook of the leader, in exclusive work, in a loop or
--- after a wait. They follow the calls of the file's own functions, but not those of other modules.
+-- after a wait. They follow the calls of the file's own functions, but not the functions of other modules.
 local core = require "moonkeeper.core"
 local operators = require "moonkeeper.runtime.lint.operators"
 local signatures = require "moonkeeper.runtime.lint.signatures"

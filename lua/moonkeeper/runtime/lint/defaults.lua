@@ -16,8 +16,8 @@ local TESTS = { ["not"] = true, ["and"] = true, ["=="] = true, ["~="] = true }
 local defaults = {}
 
 --- Returns the lint.Get of a call's result, or nil. A function that only returns the result of mk.kv.get
---- is treated like mk.kv.get, and tonumber passes on that of its argument. A new lint.Get is also stored in
---- the call's field `get`.
+--- is treated like mk.kv.get, and tonumber passes on its argument's lint.Get. A new lint.Get is also stored
+--- in the call's field `get`.
 ---@param call lint.Call
 function defaults.describe_result(call)
   if call.path == "tonumber" then

@@ -23,15 +23,15 @@ local ARITHMETIC = {
   end,
 }
 
---- Returns true if a condition can hold only on the leader. That includes one that never holds, and the field
---- `is_self` of a parameter, which is taken to be an event about the leader.
+--- Returns true if a condition can hold only on the leader. That includes a condition that never holds, and
+--- the field `is_self` of a parameter, which is taken to be an event about the leader.
 function operators.leads_if_true(value)
   return value.leads_if_true or value.name == "is_self" or value.boolean == false
 end
 
 local leads_if_true = operators.leads_if_true
 
--- Returns true if a condition can be false only on the leader. That includes one that is never false.
+-- Returns true if a condition can be false only on the leader. That includes a condition that is never false.
 local function leads_if_false(value)
   return value.leads_if_false or value.boolean == true
 end

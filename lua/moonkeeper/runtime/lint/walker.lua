@@ -81,7 +81,8 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field is_conditional boolean? True inside a branch or a loop of that function.
 
 --- Identifies a variable or one of its fields in every walk of a file. The key of a local variable is the
---- position of its declaration, that of a global one is its name, and that of a field is "KEY.FIELD".
+--- position of its declaration, the key of a global variable is its name, and the key of a field is
+--- "KEY.FIELD".
 ---@alias lint.Key integer|string
 
 ---@class lint.Assignments The targets of the assignments in a file.
@@ -312,8 +313,8 @@ function Walker:call(callee)
   return self.rules.close_call(callee, arguments, at, self.scope) or UNKNOWN
 end
 
---- What an assignment to an expression would change. The walker learns only from the token after the
---- expression whether it is assigned.
+--- The target that an assignment to an expression would change. The walker learns only from the token after
+--- the expression whether it is assigned.
 ---@class lint.Target
 ---@field key lint.Key? Absent unless the expression is a name, optionally followed by names of fields.
 ---@field is_variable boolean? True if it is only a name.

@@ -1,4 +1,4 @@
--- Records how a tenure (`held`) of a singleton (`self`) has ended, and decides which node comes next.
+-- Records how a tenure (`held`) of a singleton (`self`) ended, and decides which node comes next.
 --
 -- A tenure has *failed* if its work has ended with an error, or if the health check has failed right after
 -- its start. singleton.failures records both cases. Only an error causes a backoff, because a node that
@@ -26,7 +26,7 @@ local stability = require "moonkeeper.work.stability"
 local starts = require "moonkeeper.singleton.starts"
 local state = require "moonkeeper.singleton.candidate.state"
 
---- The fields of a tenure that concern its end. Whoever ends the tenure may set the first two.
+--- The fields of a tenure that concern its end. The code that ends the tenure may set the first two.
 ---@class outcome.Fields
 ---@field successor { node: string, moved_by: string? }? Node to reserve the singleton for.
 ---@field pause_ms integer? Time for which this node does not compete after a resignation or a restart.

@@ -56,7 +56,7 @@ local state = {}
 
 local me = core.info().id
 
--- Returns true if this candidate is ending for good, because the script has withdrawn it or the app is
+-- Returns true if this candidate is ending permanently, because the script has withdrawn it or the app is
 -- stopping. In contrast, a candidate in the state "stopped" remains, and waits for the operator's next order.
 function state.must_exit(self)
   return self.is_withdrawn or holder.is_app_stopping()

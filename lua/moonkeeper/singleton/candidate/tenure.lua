@@ -27,14 +27,14 @@ local tenure = {}
 
 local me = core.info().id
 
---- The error that has ended the work: the function has raised it, or the script has called fail().
+--- The error that ended the work: the function raised it, or the script called fail().
 ---@class singleton.WorkError
 ---@field value any The error, for the log.
 ---@field text string? Its public text, if known. For fail(), this is the reason.
 ---@field is_from_fail boolean? True if the script has called fail().
 ---@field must_move boolean? True if `restart_in_place` does not apply.
 
---- What is known about the work while it runs. candidate.tenure maintains these fields.
+--- Information about the work while it runs. candidate.tenure maintains these fields.
 ---@class singleton.WorkFields
 ---@field task mk.Task? Task that runs the singleton's function.
 ---@field pid integer? Main process of the work.
@@ -151,7 +151,7 @@ local function supervise_function(self, held, where)
   local _, err, text = supervise(where, function()
     call_function(self, held)
   end)
-  -- If fail() has come first, its reason remains the public text.
+  -- If fail() was called first, its reason remains the public text.
   held.error = held.error or { text = text }
   held.error.value = err or "the function was canceled"
 end

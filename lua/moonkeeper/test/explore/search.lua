@@ -44,7 +44,7 @@ local INCONCLUSIVE = "the search is inconclusive, because %s.\n"
 ---@field runs_max integer? Limits that number.
 ---@field report table The report of a run without faults.
 ---@field execute fun(requests: table[], shares_prefix: boolean): table[] Returns { has_failed, where,
----  message, faults, report } for each { seed, schedule }, or nil for one that was interrupted.
+---  message, faults, report } for each { seed, schedule }, or nil for an interrupted run.
 ---@field progress fun(text: string)
 
 ---@class search.Search
@@ -386,7 +386,7 @@ end
 
 -- ---- the search ----------------------------------------------------------------------------------
 
--- Executes runs and records their results. The planner learns from those that pass. Returns the number of
+-- Executes runs and records their results. The planner learns from the runs that pass. Returns the number of
 -- runs that have finished.
 function Search:run_batch(runs)
   runs = self:execute(runs)
