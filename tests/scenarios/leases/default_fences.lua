@@ -374,6 +374,20 @@ t.describe("the hook of a deposed leader", function()
     end)
   end
 
+  t.it("is told to move a write from a <close> handler to a deferred function [slow]", function()
+    local source = [[
+      local function release() mk.kv.delete "claim" end
+      mk.on("leader_ready", function()
+        local _ <close> = setmetatable({}, { __close = release })
+        mk.task.sleep(3000)
+      end)]]
+    local c <close> = source_app.start(source, {}, 3)
+    local old = c:wait_leader()
+    t.ok(c:transfer())
+    c:run_for(4000)
+    t.match(read_log(old), 'use mk.task.defer instead of <close>[^}]*"line":"app:1"')
+  end)
+
   t.it("cannot write when its node leads again [slow]", function()
     local c <close> = source_app.start(
       [[

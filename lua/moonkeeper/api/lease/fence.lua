@@ -22,6 +22,9 @@ local NO_WORK = {}
 -- The reasons with which the node rejects a fence. A state machine can also return the code `fenced`.
 local IS_STALE_FENCE = { not_leader = true, run_ended = true, not_holder = true }
 local REMEDY = "To write regardless, pass fence = false"
+-- A <close> handler cannot be exempt like a deferred function: Lua does not identify such a call while an
+-- error unwinds the stack, or after a tail call.
+local HOOK_REMEDY = "For cleanup, use mk.task.defer instead of <close>. " .. REMEDY
 
 local fence = {}
 
@@ -102,7 +105,7 @@ end
 -- Logs that a default fence or `forward` has rejected a write, and returns nil and the error with a remedy.
 -- The script has not asked for that condition, and so may not check the result.
 local function report_rejection(err)
-  err.message = ("%s. %s"):format(err.message, REMEDY)
+  err.message = ("%s. %s"):format(err.message, core.is_in_promotion() and HOOK_REMEDY or REMEDY)
   core.log("warn", "late write was rejected", { line = core.locate(), err = err })
   return nil, err
 end
