@@ -229,6 +229,20 @@ t.it("a loop of timed waits ends if the work has ended before the last on_output
   t.eq(app.list_notes(c), { "waiting", "fenced" })
 end)
 
+t.it("a timed wait returns the error that only another task has received [slow]", function()
+  local source = [[
+    mk.task.spawn(function()
+      local process = mk.exec.spawn({ "talk" }, { on_output = function() error("bad", 0) end })
+      note(select(2, process:wait()))
+      mk.task.spawn(function()
+        note(select(2, process:wait(10)))
+        note((pcall(process.wait, process, 10)))
+      end)
+    end)]]
+  local c <close> = app.start(source, { talk = { stdout = "text\n", run_ms = 10 } })
+  t.eq(app.list_notes(c), { "bad", "bad", false })
+end)
+
 t.it("a planned handover of on_output's program is no error [slow]", function()
   local body = "mk.exec.run({ 'server' }, { on_output = function() mk.exec.run { 'work' } end })"
   local c <close> = start(WORK.while_leader, body, 3)

@@ -62,7 +62,8 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
----@field has_returned_error boolean? True once Process:wait() has returned `stop_error` or `output_error`.
+---@field has_returned_error table<mk.Task, true>? The tasks to which Process:wait() has returned
+--- `stop_error` or `output_error`.
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer? Amount of output to keep for Process:tail().
 ---@field recent string? Last tail_bytes of both streams.
@@ -264,10 +265,11 @@ function Process:wait(ms)
     return get_status(self)
   end
   -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end.
-  if ms and self.has_returned_error then
+  self.has_returned_error = self.has_returned_error or setmetatable({}, { __mode = "k" })
+  if ms and self.has_returned_error[core.current()] then
     error(err, 0)
   end
-  self.has_returned_error = true
+  self.has_returned_error[core.current()] = true
   return nil, err
 end
 
