@@ -126,6 +126,19 @@ for _, failure in ipairs { "error 'down'", "return mk.kv.retry 'down'" } do
   )
 end
 
+t.it("the retry delay starts over with each change of a split transaction [slow]", function()
+  local handler = [[function(batch)
+    if #batch > 1 then return nil, { code = "exists" } end
+    calls = (calls or 0) + 1
+    if calls % 3 ~= 0 then return mk.kv.retry "down" end
+    note(batch[1].key)
+  end]]
+  local c <close> = app.start(CONSUMERS["a subscription"]:format(handler))
+  write_together(c, 1, 2, 3, 4)
+  c:run_for(1100) -- Each change waits for 100 ms and then for 200 ms.
+  t.eq(list_handled(c), "1 2 3")
+end)
+
 -- ---- lost updates --------------------------------------------------------------------------------
 
 -- Each of these writes conflicts. The keys "old" and LONG exist, and `change` is no longer current.

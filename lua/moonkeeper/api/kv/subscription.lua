@@ -273,6 +273,7 @@ function Consumer:deliver_batch()
     if not batch then
       return nil, err
     end
+    local first_change = self.next_change or 1
     local ok, result, text = self:attempt_batch(batch.items)
     if ok and result == SPLIT then
       self.split_until = batch.sequence
@@ -280,6 +281,9 @@ function Consumer:deliver_batch()
     end
     if ok and getmetatable(result) ~= Retry then
       return batch
+    end
+    if self.next_change and self.next_change > first_change then -- A later change has failed.
+      pause_ms = self.settings.retry_ms
     end
     local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
