@@ -252,6 +252,24 @@ static bool has_regular_tasks(const struct app *app)
     return app->regular_roots_count > 0 || has_awaited_cleaner(app);
 }
 
+static bool has_canceled_task(const struct app *app)
+{
+    const struct task *task;
+    TAILQ_FOREACH (task, &app->tasks, app_link) {
+        if (task->canceled != ERR_OK) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns true if it is time to cancel the daemons. Their cleanup can start further daemons, such
+ * as the monitor of a lock. Those serve the cleanup, and are canceled when it has finished. */
+static bool must_cancel_daemons(const struct app *app)
+{
+    return app->daemons_canceled ? !has_canceled_task(app) : !has_regular_tasks(app);
+}
+
 static void cancel_calls(struct app *app)
 {
     struct task *task;
@@ -517,7 +535,7 @@ static void stop_step(struct handover *h)
         if (kill_remaining_processes(h)) {
             activate_generation(h);
         }
-    } else if (!h->old->daemons_canceled && !has_regular_tasks(h->old)) {
+    } else if (must_cancel_daemons(h->old)) {
         h->old->daemons_canceled = true;
         cancel_root_tasks(h->old, DAEMON_TASKS);
     }

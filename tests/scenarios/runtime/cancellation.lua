@@ -1,5 +1,6 @@
 -- A cancellation looks the same in every scope and every waiting function, and it ends every loop.
 local mk = require "moonkeeper"
+local source_app = require "lib.source_app"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -160,6 +161,25 @@ t.it("a daemon that starts its successor cannot keep an app from stopping", func
   c:wait_leader()
   t.ok(c:reload(1, { scripts = { { script = script, config = { changed = true } } } }))
 end)
+
+for name, cleanup in pairs {
+  ["keeps a lock"] = 'assert(mk.lock.acquire "l") mk.task.sleep(1000)',
+  ["waits for a program [slow]"] = 'mk.lock.with("l", function() assert(mk.exec.run { "work" }) end)',
+} do
+  t.it("an app stops promptly after the deferred function of a daemon " .. name, function()
+    local source = [[
+      mk.task.spawn_daemon(function()
+        mk.task.defer(function() %s note "finished" end)
+        idle()
+      end)]]
+    local c <close> = source_app.start(source:format(cleanup), { work = { run_ms = 1000 } })
+    local since_ms = c:now_ms()
+    t.ok(c:reload(1, { force = true }))
+    t.ok(c:now_ms() - since_ms < 2000)
+    c:run_for(100)
+    t.eq(source_app.list_notes(c), { "finished" })
+  end)
+end
 
 t.it("daemons stop after the other tasks, including one that has outlived its parent", function()
   local c <close> = t.cluster { n = 1 }
