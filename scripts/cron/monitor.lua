@@ -377,7 +377,7 @@ function monitor.examine(kind, job)
   if not job or record.pause then
     return nil
   end
-  kind.record = backfill.restore_failure(kind)
+  kind.record = backfill.apply_standing(kind)
   return {
     [name] = describe_health(kind, job),
     [name .. "/placement"] = describe_placement(kind, job),

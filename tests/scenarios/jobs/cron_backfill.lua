@@ -8,7 +8,7 @@ local OLD_SLOT = "2020-01-01T03:00:00Z"
 
 -- Returns a cluster whose job has its slot, 12:00, in 8 s.
 local function start(job, behavior)
-  job.name, job.schedule, job.argv = "a", "0 12 * * *", { "a" }
+  job.name, job.schedule, job.argv = "a", job.schedule or "0 12 * * *", { "a" }
   local c = t.cluster { n = 1, scripts = { "bundled:cron" }, config = { jobs = { job } } }
   c:program("a", behavior)
   c:set_wall(nil, cron.time "2024-01-01 11:59" + 50000)
@@ -21,16 +21,21 @@ local function request(c, slot)
   t.ok(cron.command(c, "submit", { kind = "a", slot = slot }))
 end
 
--- Runs the job for a slot, and returns the severity of the job's problem afterward.
-local function run(c, slot, code)
-  c:program("a", { run_ms = 10, code = code })
-  request(c, slot)
-  c:run_for(3000)
+-- Returns the severity of the job's problem after some time.
+local function severity(c, after_ms)
+  c:run_for(after_ms)
   for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
     if problem.subject == "cron/a" then
       return problem.severity
     end
   end
+end
+
+-- Runs the job for a slot, and returns the severity of the job's problem afterward.
+local function run(c, slot, code)
+  c:program("a", { run_ms = 10, code = code })
+  request(c, slot)
+  return severity(c, 3000)
 end
 
 for overlap, outcome in pairs { skip = "ok", queue = "ok", kill = "killed" } do
@@ -49,7 +54,11 @@ t.it("a slot that is due during any other manual run is skipped", function()
   t.eq(cron.states(c, "a"), { "11:59 ok", "12:00 skipped" })
 end)
 
-for name, job in pairs { ["a failure"] = {}, ["an overdue job"] = { overdue_ms = 1000 } } do
+for name, job in pairs {
+  ["a failure"] = {},
+  ["a failure that has left the history"] = { history = 1 },
+  ["an overdue job"] = { overdue_ms = 1000 },
+} do
   t.it(("the error for %s ends only when its slot or a later one succeeds"):format(name), function()
     local c <close> = start(job, { run_ms = 10, code = 1 })
     c:run_for(10000)
@@ -57,6 +66,7 @@ for name, job in pairs { ["a failure"] = {}, ["an overdue job"] = { overdue_ms =
     c:crash(1)
     c:restart(1)
     c:run_for(2000)
+    t.eq(run(c, OLD_SLOT, 1), "error")
     t.eq(run(c, OLD_SLOT, 0), "error")
     t.eq(run(c, "2024-01-01T12:00:00Z", 0), nil)
   end)
@@ -66,4 +76,33 @@ t.it("the failure of a future slot ends with the next success", function()
   local c <close> = start({}, {})
   t.eq(run(c, "2030-01-01T03:00:00Z", 1), "error")
   t.eq(run(c, OLD_SLOT, 0), nil)
+end)
+
+t.it("a job whose slot was canceled stays overdue after a backfill", function()
+  local c <close> = start({ overdue_ms = 1000 }, {})
+  c:run_for(10000)
+  t.ok(cron.command(c, "cancel", { kind = "a" }))
+  t.eq(severity(c, 3000), "error")
+  t.eq(run(c, OLD_SLOT, 0), "error")
+  t.eq(run(c, "2024-01-01T12:00:00Z", 0), nil)
+end)
+
+t.it("a slot that fails after waiting for a backfill makes the job overdue", function()
+  local c <close> = start({ overdue_ms = 20000 }, { run_ms = 15000 })
+  request(c, OLD_SLOT)
+  c:run_for(1000)
+  c:program("a", { run_ms = 10, code = 1 })
+  t.eq({ severity(c, 20000), severity(c, 15000) }, { "warning", "error" })
+end)
+
+t.it("a backfill that evicts the last success does not make the job overdue", function()
+  local c <close> = start({ overdue_ms = 1000, history = 1 }, { run_ms = 10 })
+  c:run_for(15000)
+  t.eq(run(c, OLD_SLOT, 0), nil)
+end)
+
+t.it("any other success counts for the slots that passed during its run", function()
+  local c <close> = start({ overdue_ms = 20000 }, { run_ms = 15000 })
+  cron.request(c, "a")
+  t.eq(severity(c, 40000), nil)
 end)
