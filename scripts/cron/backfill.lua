@@ -24,9 +24,9 @@ local function is_backfill(run)
   return run.slot:find "Z%+" ~= nil and run.slot < plan.format_slot(run.submitted_ms - REQUEST_MS)
 end
 
---- Returns true if the current run in a job's record is a backfill. Raises an error if that is unknown.
-function backfill.is_current(queue, record)
-  if not record.current or not record.current.id:find "Z%+" then
+--- Returns true if the only unfinished run of a job is a backfill. Raises an error if that is unknown.
+function backfill.is_alone(queue, record)
+  if record.queued + record.running ~= 1 or not record.current.id:find "Z%+" then
     return false
   end
   local run, err = queue:get(record.current.id)

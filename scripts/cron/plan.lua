@@ -84,7 +84,7 @@ end
 ---@param options table Settings of the job.
 ---@param due cron.Due
 ---@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay?, has_backfill: boolean? }
---- `processed` has the decided intervals. `has_backfill` is true if the slots must wait for a backfill.
+--- `processed` has the decided intervals. `has_backfill` is true if a slot may wait for a backfill.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}
@@ -105,7 +105,7 @@ function plan.decide(options, due, now)
         slot.reason = "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > window_ms then
         slot.action = choose_late_action(options, i == #due.slots)
-      elseif now.has_backfill then
+      elseif now.has_backfill and i == #due.slots then
         slot.action = "queue"
       elseif previous_action == "queue" then
         slot.action = "queue" -- Once a late slot is queued, later slots queue behind it.

@@ -106,3 +106,24 @@ t.it("any other success counts for the slots that passed during its run", functi
   cron.request(c, "a")
   t.eq(severity(c, 40000), nil)
 end)
+
+t.it("only one slot waits for a backfill", function()
+  local c <close> = start({ schedule = "* * * * *", missed = "skip" }, { run_ms = 150000 })
+  request(c, OLD_SLOT)
+  c:run_for(1000)
+  c:program("a", { run_ms = 10 })
+  cron.settle(c, "a", 5)
+  t.eq(
+    cron.states(c, "a"),
+    { "03:00 ok", "12:00 ok", "12:01 skipped", "12:02 skipped", "12:03 ok" }
+  )
+end, { timeout_ms = cron.HOUR })
+
+t.it("only the latest of several slots that are due at once waits for a backfill", function()
+  local c <close> = start({ schedule = "* * * * *", window_ms = cron.HOUR }, { run_ms = 20000 })
+  request(c, OLD_SLOT)
+  c:run_for(1000)
+  cron.set_clocks(c, "2024-01-01 12:02")
+  cron.settle(c, "a", 4)
+  t.eq(cron.states(c, "a"), { "03:00 ok", "12:00 skipped", "12:01 skipped", "12:02 ok" })
+end)
