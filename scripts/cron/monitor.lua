@@ -159,6 +159,8 @@ local function find_due_slot(record, schedule)
   -- before the time from which it has actually been scheduled.
   local first_span = cursor.processed[1]
   local scheduled_ms = first_span and first_span.from_ms or cursor.considered_ms
+  -- Missed slots are in no span. A cursor that release 0.9.0 has written lacks began_ms.
+  scheduled_ms = math.min(scheduled_ms, cursor.began_ms or scheduled_ms)
   return schedule:next(math.max(succeeded_ms, deployed_ms, resumed_ms, scheduled_ms))
 end
 

@@ -33,6 +33,7 @@ local encode = mk.msgpack.encode
 ---@field revivals integer? Number of times that the job has been removed and added again.
 ---@field deployed table? When those three fields last changed: a stamp of cron.clock.
 ---@field considered_ms integer Time up to which slots have been decided.
+---@field began_ms integer? Time from which slots have been decided, including missed ones.
 ---@field next_ms integer? First slot after that time.
 ---@field processed table[] Spans whose slots must not be decided again, even after a step of the clock.
 ---@field pause_version integer? Version of the last ended pause whose slots have been skipped.
@@ -106,6 +107,10 @@ local function follow_clock(change, options, now_ms)
   -- Slots that were marked as missed while the clock was ahead may now be in the future.
   if position_ms < cursor.considered_ms then
     change.forget_after = plan.format_slot(position_ms)
+  end
+  -- Slots that a wrong clock has shown before the deployment were never due.
+  if cursor.considered_ms < earliest_ms then
+    cursor.began_ms = nil
   end
   -- Moves a cursor that is ahead back to the clock, and one that precedes the deployment forward to it.
   cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
@@ -257,6 +262,7 @@ function Job:advance(options, record, stranded, now_ms)
     cursor.deployed = clock.stamp()
   end
   follow_clock(change, options, now_ms)
+  cursor.began_ms = math.min(cursor.began_ms or math.maxinteger, cursor.considered_ms)
   local due = plan.due(self.schedule, cursor.considered_ms, now_ms, options.history)
   change.omitted = self:report_omitted(options, due, pause)
   local now =
