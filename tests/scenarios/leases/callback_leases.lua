@@ -229,17 +229,15 @@ t.it("a loop of timed waits ends if the work has ended before the last on_output
   t.eq(app.list_notes(c), { "waiting", "fenced" })
 end)
 
-t.it("a timed wait returns the error that only another task has received [slow]", function()
+t.it("a timer that polls gets the error that another line has received [slow]", function()
   local source = [[
-    mk.task.spawn(function()
-      local process = mk.exec.spawn({ "talk" }, { on_output = function() error("bad", 0) end })
-      note(select(2, process:wait()))
-      mk.task.spawn(function()
-        note(select(2, process:wait(10)))
-        note((pcall(process.wait, process, 10)))
-      end)
-    end)]]
+    local process = mk.exec.spawn({ "talk" }, { on_output = function() error("bad", 0) end })
+    mk.task.spawn(function() note(select(2, process:wait())) end)
+    local function poll() note(select(2, process:wait(0))) end
+    mk.timer.after(100, poll)
+    mk.timer.after(200, function() note((pcall(poll))) end)]]
   local c <close> = app.start(source, { talk = { stdout = "text\n", run_ms = 10 } })
+  c:run_for(500)
   t.eq(app.list_notes(c), { "bad", "bad", false })
 end)
 

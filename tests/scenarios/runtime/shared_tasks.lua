@@ -189,11 +189,12 @@ check(
 )
 
 check(
-  "wait returns an error of on_output once, and a later wait with a time limit raises it",
+  "wait returns an error of on_output once, and raises it if a wait with a time limit is repeated",
   [[local process = mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
   note(select(2, process:wait(1)).code)
-  note(select(2, process:wait(100)))
-  note { pcall(process.wait, process, 100) }
+  local function poll() note(select(2, process:wait(100))) end
+  poll()
+  note { pcall(poll) }
   note(select(2, process:wait()))]],
   { "timeout", "full", { false, "full" }, "full" }
 )

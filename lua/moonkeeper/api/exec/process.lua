@@ -62,7 +62,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
----@field has_returned_error table<mk.Task, true>? The tasks to which Process:wait() has returned
+---@field has_returned_error table<string, true>? The script lines to which Process:wait() has returned
 --- `stop_error` or `output_error`.
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer? Amount of output to keep for Process:tail().
@@ -264,12 +264,14 @@ function Process:wait(ms)
   if not err then
     return get_status(self)
   end
-  -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end.
-  self.has_returned_error = self.has_returned_error or setmetatable({}, { __mode = "k" })
-  if ms and self.has_returned_error[core.current()] then
+  -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end. So does a
+  -- timer that polls, although each of its calls is a new task.
+  local line = core.locate() or ""
+  self.has_returned_error = self.has_returned_error or {}
+  if ms and self.has_returned_error[line] then
     error(err, 0)
   end
-  self.has_returned_error[core.current()] = true
+  self.has_returned_error[line] = true
   return nil, err
 end
 
