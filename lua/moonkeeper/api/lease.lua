@@ -462,7 +462,7 @@ local function new_lease(ttl_ms, opts)
     renew_ms = opts.renew_ms,
     outlasts_shutdown = opts.stop_on_shutdown == false,
     description = "the lease",
-    owner = owners[core.current()] or core.current(),
+    owner = owners.find(),
     granted_ms = core.now_ms(),
     renewed_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.

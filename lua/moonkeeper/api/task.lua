@@ -165,9 +165,7 @@ end
 -- The function of a map's task. It starts the next call whenever one finishes, so a call needs one task.
 -- The calls fill in `results` and `errors`.
 local function run_calls(list, count, limit, fn, results, errors)
-  local map_task = core.current()
   local function call_item(index)
-    lease_owners[core.current()] = map_task -- A later call may rely on the keys of an earlier one's lease.
     local result, err = convert_retry(fn(list[index], index))
     results[index] = result
     if not result and err then
@@ -175,6 +173,7 @@ local function run_calls(list, count, limit, fn, results, errors)
     end
   end
   local indexes = {} -- by the task of each call in progress
+  lease_owners.register_map(indexes)
   local started = 0
   -- The locks that ended calls pass on need an owner until the map returns. Later calls would inherit them
   -- from the map's own task, so an idle child, the *custodian*, owns them instead.
@@ -191,7 +190,7 @@ local function run_calls(list, count, limit, fn, results, errors)
       results[index], errors[index] = child:join()
     elseif holds.list(child)[1] then -- The call has ended under a lock.
       -- The custodian waits for this task, so a later call that requests such a lock is seen to deadlock.
-      custodian = custodian or core.spawn(core.wait_task, map_task)
+      custodian = custodian or core.spawn(core.wait_task, core.current())
       holds.pass(child, custodian, results[index], list[index], fn)
     end
   end
