@@ -115,11 +115,15 @@ end
 ---@return cron.Standing
 function backfill.find_standing(queue_name, name, record)
   local succeeded_ms = record.succeeded_ms or 0
-  local stored = record.cursor and record.cursor.standing
+  local stored
+  -- A job that has been removed and added again starts over.
+  if record.cursor and record.cursor.revivals == record.revivals then
+    stored = record.cursor.standing
+  end
   local standing = { successes = record.counts.ok or 0 }
   -- Release 0.9.0 has neither a standing nor backfills. After a backward step of the clock, a stored time
   -- would count for slots that are yet to come.
-  if not stored or stored.covered_ms > succeeded_ms then
+  if not stored or math.max(stored.covered_ms, stored.slot_ms) > succeeded_ms then
     standing.slot_ms = 0
     standing.covered_ms = succeeded_ms
   else

@@ -160,3 +160,28 @@ t.it("a backfill does not bring back a failure that a cancellation has dismissed
   t.eq(severity(c, 3000), nil)
   t.eq(run(c, OLD_SLOT, 0), nil)
 end)
+
+t.it("a job is not overdue after the clock was set back during a run [slow]", function()
+  local c <close> = start({ schedule = "* * * * *" }, { run_ms = 20000 })
+  c:run_for(38000)
+  cron.set_clocks(c, "2024-01-01 14:00")
+  local count = #c:programs "a"
+  c:run_until(function()
+    return #c:programs "a" > count
+  end, 2 * cron.MINUTE, "a run")
+  c:run_for(2000)
+  cron.set_clocks(c, "2024-01-01 12:02")
+  t.eq(severity(c, 8 * cron.MINUTE + 30000), nil)
+end, { timeout_ms = cron.HOUR })
+
+t.it("a job that is removed and added again does not keep a failure", function()
+  local job = {}
+  local c <close> = start(job, { run_ms = 10, code = 1 })
+  c:run_for(10000)
+  t.eq(run(c, OLD_SLOT, 0), "error")
+  for _, only in ipairs { { name = "b", schedule = "@daily", argv = { "a" } }, job } do
+    t.ok(c:reload(1, { scripts = { "bundled:cron" }, config = { jobs = { only } } }))
+    c:run_for(10000)
+  end
+  t.eq(severity(c, 0), nil)
+end)
