@@ -213,13 +213,13 @@ def read_calls(profile, function):
     )
 
 
-def count_command(directory, *command):
+def count_command(directory, *command, options=()):
     """Counts the instructions of a command and its children, and leaves their profiles in the directory."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     # A child inherits the counts that its parent has not written yet.
     subprocess.run(
-        [*callgrind(directory / "%p", "--dump-before=fork"), *command],
+        [*callgrind(directory / "%p", "--dump-before=fork", *options), *command],
         check=True,
         stdout=subprocess.DEVNULL,
     )
@@ -364,6 +364,13 @@ SCRIPT_WORKLOADS = {
     ),
 }
 
+# Only the simulator checks these invariants. The order matters, because a toggle turns collection off at the start.
+WITHOUT_INVARIANTS = (
+    "--toggle-collect=script_host_check",
+    "--toggle-collect=node_check_requests",
+    "--collect-atstart=yes",
+)
+
 
 def count_script_operations(binary):
     """Subtracts a run in simulation from one with twice as many operations."""
@@ -374,9 +381,9 @@ def count_script_operations(binary):
             totals = []
             for repetitions in count, 2 * count:
                 file.write_text(SCRIPT_SCENARIO % (preparation, repetitions, operation))
-                totals.append(
-                    count_command(file.with_name("profiles"), binary, "test", file, "--seed", "1")
-                )
+                command = binary, "test", file, "--seed", "1"
+                profiles = file.with_name("profiles")
+                totals.append(count_command(profiles, *command, options=WITHOUT_INVARIANTS))
             counts[name] = (totals[1] - totals[0]) / count
     return counts
 
