@@ -11,7 +11,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
-from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, reserve_port, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
@@ -24,8 +24,9 @@ class FailingProxy:
 
     def __init__(self, node, bytes_max, before_failure=lambda: None):
         self.node, self.left, self.before_failure = node, bytes_max, before_failure
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.port = self.listener.getsockname()[1]
+        # The client retries after the shutdown, and must not reach the node of another test.
+        self.port = reserve_port()
+        self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.serve, daemon=True).start()
 
     def serve(self):
