@@ -7,13 +7,17 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # Skip the slow cron scenarios. explore/cron.lua covers the same script. A search writes no trace.
 # The console, which is not in the scenario API, walks the Lua heap in an order that depends on addresses.
+# Addresses also decide when Lua resizes a table, and thus which allocation first fails in a full heap.
 set -- "$here/explore/cron.lua" --filter-out "despite any fault of one node" \
-    --filter-out "the console cannot" \
+    --filter-out "the console cannot" --filter-out "exhausted memory" \
     --schedule '{fault="power_loss", kind="program", point="effect"},
     {fault="pause", kind="write", nth=5, for_ms=20000}, {fault="partition", kind="write", nth=10}'
 while read -r subject; do
     for file in "$here/$subject"/*.lua; do
-        [ "${file##*/}" = script_cron.lua ] || set -- "$@" "$file"
+        case ${file##*/} in
+        script_cron.lua | memory_exhaustion.lua) ;;
+        *) set -- "$@" "$file" ;;
+        esac
     done
 done <"$here/subjects.txt"
 "$moonkeeper" test "$@" --seed 3 --trace "$work/1" >"$work/output.1" &
