@@ -46,8 +46,8 @@ void daemon_http_reply(void *ctx, const struct node_reply *reply);
  * ignored. On failure, sends an error response and returns false. */
 bool daemon_http_check_parameters(struct http_call *call, const struct http_request *request,
                                   const char *const *known);
-/* Parses the unsigned value of a parameter or header. On failure, sends an error response and
- * returns false. */
+/* Parses the value of a parameter or header, which is at most INT64_MAX like a Lua integer. On
+ * failure, sends an error response and returns false. */
 bool daemon_http_parse_number(struct http_call *call, const char *name, const char *text,
                               uint64_t *value);
 /* Parses an optional unsigned parameter, leaving *value unchanged if absent. On failure, sends an

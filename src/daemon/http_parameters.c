@@ -1,7 +1,6 @@
 /* Validates and parses the query parameters of the built-in HTTP endpoints. */
 #include "daemon/http_internal.h"
 
-#include <errno.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -51,14 +50,13 @@ bool daemon_http_parse_number(struct http_call *call, const char *name, const ch
 {
     char *end;
     struct errmsg errmsg;
-    errno = 0;
     uint64_t number = strtoull(text, &end, 10);
     /* The first character must be a digit, because strtoull() also accepts spaces and a sign. */
-    if (text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0) {
+    if (text[0] >= '0' && text[0] <= '9' && *end == 0 && number <= INT64_MAX) {
         *value = number;
         return true;
     }
-    err_format(&errmsg, ERR_INVALID, "%s must be a non-negative integer", name);
+    err_format(&errmsg, ERR_INVALID, "%s must be a non-negative integer below 2^63", name);
     http_fail(call, 400, ERR_INVALID, errmsg.text);
     return false;
 }

@@ -177,7 +177,7 @@ class Changes(unittest.TestCase):
     def test_invalid_event_id_is_rejected(self):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         self.addCleanup(connection.close)
-        for last_id in "abc", "7x", "-1", "1" * 40:
+        for last_id in "abc", "7x", "-1", str(2**64 - 1), "1" * 40:
             connection.request("GET", "/changes", headers={"Last-Event-ID": last_id})
             response = connection.getresponse()
             self.assertEqual(response.status, 400)
