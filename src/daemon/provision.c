@@ -625,8 +625,13 @@ static enum err refresh_identity(const struct config *c, const struct fs_port *f
     if (e != ERR_OK) {
         goto done;
     }
-    /* If the member's key is missing, this fails, because the caller holds the lock. */
     e = open_keys(c, NULL, &keys, errmsg);
+    if (e == ERR_LOCKED) { /* Only the generation of a key needs the lock. */
+        e = err_format(errmsg, ERR_NOT_FOUND,
+                       "cannot refresh %s: its key.pem is missing. Restore that file, or run "
+                       "moonkeeper members replace",
+                       c->data_dir);
+    }
     if (e != ERR_OK) {
         goto done;
     }

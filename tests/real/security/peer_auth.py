@@ -352,6 +352,17 @@ class PeerAuthentication(unittest.TestCase):
             [m["id"] for m in n1.status(TIMEOUT)["members"] if m.get("key")], ["n1", "n3"]
         )
 
+    def test_a_refresh_reports_a_missing_key(self):
+        n1, n2 = self.create(2, first=1)
+        self.start(n1)
+        self.join(n2, n1)
+        invitation = self.invite(n1)
+        n2.stop()
+        for path in Path(n2.data).glob("key.pem*"):
+            path.unlink()
+        result = moonkeeper("join", "--refresh", invitation, "-c", n2.config)
+        self.assertRegex(result.stderr, "key.pem is missing.*members replace")
+
     def test_a_replacement_token_does_not_trust_the_replaced_member(self):
         n1, n2 = self.create(2, first=1)
         self.start(n1)
