@@ -189,6 +189,13 @@ check(
 )
 
 check(
+  "tasks that wait on the same line at the same time all get the error of on_output",
+  [[local process = mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
+  mk.task.map({ 1, 2 }, 2, function() note(select(2, process:wait(100))) end)]],
+  { "full", "full" }
+)
+
+check(
   "wait returns an error of on_output once, and raises it if a wait with a time limit is repeated",
   [[local process = mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
   note(select(2, process:wait(1)).code)

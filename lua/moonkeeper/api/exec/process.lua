@@ -251,6 +251,8 @@ end
 function Process:wait(ms)
   local _ <close> = label_wait(self)
   local until_ms = core.until_ms(ms) or math.huge
+  -- This precedes the wait, because tasks that wait at the same time do not repeat each other.
+  local is_repeated = self.has_returned_error and self.has_returned_error[core.locate()]
   if not wait_for_exit(self, ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
@@ -266,12 +268,11 @@ function Process:wait(ms)
   end
   -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end. So does a
   -- timer that polls, although each of its calls is a new task.
-  local line = core.locate() or ""
-  self.has_returned_error = self.has_returned_error or {}
-  if ms and self.has_returned_error[line] then
+  if ms and is_repeated then
     error(err, 0)
   end
-  self.has_returned_error[line] = true
+  self.has_returned_error = self.has_returned_error or {}
+  self.has_returned_error[core.locate()] = true
   return nil, err
 end
 
