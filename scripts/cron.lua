@@ -18,6 +18,7 @@
 --   cron.simulate    `moonkeeper cron simulate`
 --   cron.view        the records that the subcommands print
 local mk = require "moonkeeper"
+local backfill = require "cron.backfill"
 local clock = require "cron.clock"
 local delegate = require "cron.delegate"
 local monitor = require "cron.monitor"
@@ -232,6 +233,7 @@ end
 mk.unstable.queue.set_hooks(queue, {
   before_attempt = function(run)
     delegate.stop_abandoned(queue, configured, run)
+    backfill.save_standing(queue, run)
   end,
   prepare = prepare,
   patience_ms = patience_ms,

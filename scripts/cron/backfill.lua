@@ -1,9 +1,8 @@
 -- A backfill is a manual run for a past slot, as `cron run --slot` requests. The queue treats it as the job's
 -- latest run, but it must neither cost a later slot its run nor count as that slot's success.
 --
--- The health of a job therefore depends on its cron.Standing: a backfill's success counts for the slots up to
--- its own, and any other success for those up to its end. The leader stores the standing in the cursor, where
--- it outlasts the history. Every reader adds the runs that have ended since.
+-- Before a backfill starts, its node therefore saves the job's last success and failure in the cursor. They
+-- stand until another run succeeds, except that the backfill's success counts for the slots up to its own.
 --
 -- The ID of a run is JOB/TIME, followed by "+" and a suffix if the run is manual. IDs thus sort by slot.
 local mk = require "moonkeeper"
@@ -11,12 +10,15 @@ local plan = require "cron.plan"
 
 -- Any other manual run has the time of its request as its slot, and reaches the queue within this time.
 local REQUEST_MS = 5000
+local RETRY_MS = 1000
 
----@class cron.Standing
----@field successes integer Number of successes that the other fields reflect.
----@field slot_ms integer Greatest slot that is known to have succeeded, or 0.
----@field covered_ms integer Time up to which the successes count, or 0.
----@field failure table? The final failure of the greatest later slot: record.failure, and `successes` then.
+---@class cron.Backfill The latest backfill of a job, and the state of the job before it.
+---@field id string ID of the run.
+---@field slot_ms integer
+---@field revivals integer? record.revivals
+---@field successes integer record.counts.ok
+---@field succeeded_ms integer Time up to which the successes count, or 0.
+---@field failure table? The outstanding failure with the greatest slot, in the form of record.failure.
 
 local backfill = {}
 
@@ -36,11 +38,6 @@ function backfill.is_alone(queue, record)
   return run ~= nil and is_backfill(run)
 end
 
--- Returns a string that sorts after the IDs of the slots up to this time, and before all later ones.
-local function format_bound(name, ms)
-  return ("%s/%s~"):format(name, plan.format_slot(ms))
-end
-
 -- Returns the slot of a backfill as a time. The queue has only its text, which need not be a valid date, so
 -- this is a binary search for the last second that does not sort after it.
 local function find_slot_ms(run)
@@ -57,101 +54,91 @@ local function find_slot_ms(run)
   return low_s * 1000
 end
 
-local function add_success(standing, run)
-  local slot_ms = run.slot_ms -- For a manual run, this is the time of its request.
-  local covered_ms = run.ended_ms
-  if is_backfill(run) then
-    slot_ms = find_slot_ms(run)
-    covered_ms = slot_ms
+-- Queries this node's copy of a queue. Returns nil if the run or job does not exist, and raises other errors.
+local function query(name, args)
+  local reply, err = mk.raft.query("mk.jobs", name, args, { read = "local" })
+  if err and err.code ~= "not_found" then
+    error(err, 0)
   end
-  standing.slot_ms = math.max(standing.slot_ms, slot_ms)
-  standing.covered_ms = math.max(standing.covered_ms, covered_ms)
+  return reply
 end
 
--- Adds the successes of the standing's slot and of later ones.
-local function add_successes(standing, queue_name, name, record)
-  local args = { queue = queue_name, kind = name, state = "done" }
-  args.after = format_bound(name, math.max(0, standing.slot_ms - 1000))
-  repeat
-    local page = assert(mk.raft.query("mk.jobs", "runs", args, { read = "local" }))
-    for _, run in ipairs(page.runs) do
-      -- A run that has ended later is newer than the record, or was dated by a clock that was ahead.
-      if run.ended_ms <= record.succeeded_ms then
-        add_success(standing, run)
-      end
-    end
-    args.after = page.next
-  until not args.after
+-- Returns the time up to which the job's successes count, and the saved failure if it is still outstanding.
+local function find_standing(queue_name, record)
+  local saved = record.cursor and record.cursor.backfill
+  if not saved or saved.revivals ~= record.revivals then
+    return record.succeeded_ms or 0
+  end
+  local successes = (record.counts.ok or 0) - saved.successes
+  if successes == 0 then
+    return saved.succeeded_ms, saved.failure
+  end
+  local run = successes == 1 and query("run", { queue = queue_name, id = saved.id })
+  if not run or run.state ~= "done" then
+    return record.succeeded_ms -- Another run has succeeded, or may have.
+  end
+  local succeeded_ms = math.max(saved.succeeded_ms, saved.slot_ms)
+  if saved.failure and saved.failure.id > saved.id then
+    return succeeded_ms, saved.failure
+  end
+  return succeeded_ms
 end
 
--- Returns the field `failure` of a standing whose other fields are current.
-local function choose_failure(standing, name, record)
-  local failure = standing.failure
+-- Makes one try of backfill.save_standing(), and raises an error on failure. Local reads are sufficient,
+-- because this node has applied the claim of the run.
+local function save_standing(queue, id)
+  local run = query("run", { queue = queue.name, id = id })
+  if not run or not is_backfill(run) then
+    return
+  end
+  local record = query("kind", { queue = queue.name, kind = run.kind }).kind
+  local cursor = record.cursor
+  if not cursor or record.is_removed or not record.current or record.current.id ~= id then
+    return
+  end
+  local succeeded_ms, failure = find_standing(queue.name, record)
   local latest = record.failure
-  -- If the record has lost its failure without a success, an operator has dealt with it.
-  if failure and not latest and failure.successes == standing.successes then
-    return nil
+  if latest and latest.id ~= id and (not failure or latest.id > failure.id) then
+    failure = latest
   end
-  -- `--slot` also accepts future times, whose failures must end with the next success.
-  local function is_outstanding(candidate)
-    return candidate.id > format_bound(name, standing.slot_ms)
-      and candidate.id < format_bound(name, record.last.ended_ms)
-  end
-  if failure and not is_outstanding(failure) then
-    failure = nil
-  end
-  if not latest or latest.is_retrying or not is_outstanding(latest) then
-    return failure
-  end
-  if failure and failure.id > latest.id then
-    return failure
-  end
-  failure = mk.msgpack.decode(mk.msgpack.encode(latest))
-  failure.successes = standing.successes
-  return failure
+  cursor.backfill = {
+    id = id,
+    slot_ms = find_slot_ms(run),
+    revivals = record.revivals,
+    successes = record.counts.ok or 0,
+    succeeded_ms = succeeded_ms,
+    failure = failure,
+  }
+  local change = { cursor = cursor, version = record.cursor_version }
+  assert(mk.unstable.queue.advance(queue, run.kind, change))
 end
 
---- Returns the current standing of a job. Raises an error if its runs cannot be read.
----@return cron.Standing
-function backfill.find_standing(queue_name, name, record)
-  local succeeded_ms = record.succeeded_ms or 0
-  local stored
-  -- A job that has been removed and added again starts over.
-  if record.cursor and record.cursor.revivals == record.revivals then
-    stored = record.cursor.standing
+--- Stores a cron.Backfill if the run is a backfill. Precedes every attempt.
+function backfill.save_standing(queue, run)
+  if not run.slot:find "Z%+" then
+    return
   end
-  local standing = { successes = record.counts.ok or 0 }
-  -- Release 0.9.0 has neither a standing nor backfills. After a backward step of the clock, a stored time
-  -- would count for slots that are yet to come.
-  if not stored or math.max(stored.covered_ms, stored.slot_ms) > succeeded_ms then
-    standing.slot_ms = 0
-    standing.covered_ms = succeeded_ms
-  else
-    standing.slot_ms = stored.slot_ms
-    standing.covered_ms = stored.covered_ms
-    standing.failure = stored.failure
-    if stored.successes ~= standing.successes then
-      add_successes(standing, queue_name, name, record)
+  while true do
+    local ok, err = mk.task.try(save_standing, queue, run.id)
+    if ok then
+      return
     end
+    mk.log.warn("cron: retrying after error", { job = run.kind, err = tostring(err) })
+    mk.task.sleep(RETRY_MS)
   end
-  standing.failure = choose_failure(standing, name, record)
-  return standing
 end
 
---- Returns the record of a job, with the last success and the failure that its standing implies.
+--- Returns the record of a job, with the last success and the failure that a backfill has overwritten.
 ---@param kind queue.KindStatus
 function backfill.apply_standing(kind)
   local record = kind.record
-  if not record.succeeded_ms then
-    return record
-  end
-  local ok, standing = mk.task.try(backfill.find_standing, kind.queue, kind.name, record)
+  local ok, succeeded_ms, failure = mk.task.try(find_standing, kind.queue, record)
   if not ok then
     return record -- The next examination tries again.
   end
-  local corrected = { succeeded_ms = standing.covered_ms }
-  if standing.failure and standing.failure.successes ~= standing.successes then
-    corrected.failure = standing.failure -- The success of an earlier slot has cleared it in the record.
+  local corrected = { succeeded_ms = succeeded_ms }
+  if not record.failure or record.failure.is_retrying then
+    corrected.failure = failure
   end
   return setmetatable(corrected, { __index = record })
 end

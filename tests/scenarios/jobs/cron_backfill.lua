@@ -72,10 +72,41 @@ for name, job in pairs {
   end)
 end
 
-t.it("the failure of a future slot ends with the next success", function()
-  local c <close> = start({}, {})
-  t.eq(run(c, "2030-01-01T03:00:00Z", 1), "error")
-  t.eq(run(c, OLD_SLOT, 0), nil)
+for name, slot in pairs { past = "2021-01-01T03:00:00Z", future = "2030-01-01T03:00:00Z" } do
+  t.it(("the failure of a %s slot ends with the next scheduled success"):format(name), function()
+    local c <close> = start({}, {})
+    t.eq(run(c, slot, 1), "error")
+    t.eq(run(c, OLD_SLOT, 0), "error")
+    t.eq(severity(c, 5000), nil)
+  end)
+end
+
+t.it("a scheduled success counts after a backfill has failed", function()
+  local c <close> = start({ overdue_ms = 1000 }, {})
+  t.eq(run(c, OLD_SLOT, 1), "warning")
+  c:program("a", { run_ms = 10 })
+  t.eq(severity(c, 15000), nil)
+end)
+
+t.it("a success counts even if the next run evicts it at once", function()
+  local c <close> = start({ overdue_ms = 5000, history = 1, overlap = "queue" }, { run_ms = 2000 })
+  c:run_for(9980) -- The leader sees this request, and then both results at once.
+  cron.request(c, "a")
+  c:program("a", { run_ms = 0, code = 1 })
+  t.eq(severity(c, 15000), "warning")
+end)
+
+t.it("the end of a run does not rewrite the cursor", function()
+  local c <close> = start({}, { run_ms = 2000 })
+  local function read_version()
+    return t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = "a" })).kind.cursor_version
+  end
+  c:run_for(9000)
+  local version = read_version()
+  c:run_for(5000)
+  t.eq(run(c, "2024-01-01T12:00:04Z", 0), nil)
+  t.eq(cron.states(c, "a"), { "12:00 ok", "12:00 ok" })
+  t.eq(read_version(), version)
 end)
 
 t.it("a job whose slot was canceled stays overdue after a backfill", function()
