@@ -26,8 +26,12 @@ local function is_backfill(run)
   return run.slot:find "Z%+" ~= nil and run.slot < plan.format_slot(run.submitted_ms - REQUEST_MS)
 end
 
---- Returns true if the only unfinished run of a job is a backfill. Raises an error if that is unknown.
-function backfill.is_alone(queue, record)
+--- Returns true if the record shows no unfinished run, or only a backfill. Raises an error if that is
+--- unknown. The record lags behind the queue, so an idle job may have just received a backfill.
+function backfill.may_slot_wait(queue, record)
+  if not record.current then
+    return true
+  end
   if record.queued + record.running ~= 1 or not record.current.id:find "Z%+" then
     return false
   end

@@ -2,7 +2,7 @@
 -- do not read clocks or keys and have no side effects. Each due slot gets one of these actions:
 --
 --   start   The slot is on time, so it runs unless the job's `overlap` setting forbids that.
---   queue   The slot is late, or follows a late one or a backfill, and runs after the earlier runs.
+--   queue   The slot is late, follows a late one or may follow a backfill. It runs after the earlier runs.
 --   miss    The slot is late, and the job's `missed` setting drops it.
 --   skip    The job was paused.
 --
@@ -83,8 +83,8 @@ end
 -- Returns a decision for each due slot that has not been processed before, oldest first.
 ---@param options table Settings of the job.
 ---@param due cron.Due
----@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay?, has_backfill: boolean? }
---- `processed` has the decided intervals. `has_backfill` is true if a slot may wait for a backfill.
+---@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay?, may_wait: boolean? }
+--- `processed` has the decided intervals. `may_wait` exempts the latest slot from `overlap`.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}
@@ -105,12 +105,11 @@ function plan.decide(options, due, now)
         slot.reason = "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > window_ms then
         slot.action = choose_late_action(options, i == #due.slots)
-      elseif now.has_backfill and i == #due.slots then
-        slot.action = "queue"
       elseif previous_action == "queue" then
         slot.action = "queue" -- Once a late slot is queued, later slots queue behind it.
       else
-        slot.action = "start"
+        local may_wait = now.may_wait and i == #due.slots
+        slot.action = may_wait and "queue" or "start"
         if options.missed == "skip" then
           slot.expires_ms = slot_ms + window_ms
         end

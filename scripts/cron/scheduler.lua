@@ -268,7 +268,7 @@ function Job:advance(options, record, stranded, now_ms)
   local now =
     { ms = now_ms, pause = pause, processed = cursor.processed, delay = find_delay(now_ms) }
   if due.slots[1] and options.overlap == "skip" then
-    now.has_backfill = backfill.is_alone(self.scheduler.queue, record)
+    now.may_wait = backfill.may_slot_wait(self.scheduler.queue, record)
   end
   change, record = self:add_decisions(change, record, plan.decide(options, due, now))
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms

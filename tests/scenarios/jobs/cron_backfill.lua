@@ -47,6 +47,17 @@ for overlap, outcome in pairs { skip = "ok", queue = "ok", kill = "killed" } do
   end)
 end
 
+t.it("a slot runs even if the leader has not yet seen the backfill that precedes it", function()
+  for delay_ms = 7980, 7996 do
+    local c <close> = start({}, { run_ms = 1000 })
+    c:run_for(delay_ms)
+    t.ok(cron.command(c, "resume", { kind = "a" })) -- After any change, the leader's copy lags.
+    request(c, OLD_SLOT)
+    cron.settle(c, "a", 2)
+    t.eq(cron.states(c, "a")[2], "12:00 ok")
+  end
+end, { timeout_ms = cron.HOUR })
+
 t.it("a slot that is due during any other manual run is skipped", function()
   local c <close> = start({}, { run_ms = 10000 })
   cron.request(c, "a")
