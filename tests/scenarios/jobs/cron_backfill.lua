@@ -203,6 +203,21 @@ t.it("a backfill does not bring back a failure that a cancellation has dismissed
   t.eq(run(c, OLD_SLOT, 0), nil)
 end)
 
+t.it("the retries of a backfill do not reduce an error to a warning", function()
+  local c <close> = start({ retries = 1, retry_ms = 5000 }, { run_ms = 10, code = 1 })
+  c:run_for(20000)
+  t.eq({ run(c, OLD_SLOT, 0), run(c, OLD_SLOT, 1) }, { "error", "error" })
+end)
+
+t.it("canceling the retry of a backfill dismisses its failure", function()
+  local c <close> = start({ retries = 1, retry_ms = 3000 }, {})
+  t.eq(run(c, OLD_SLOT, 1), "warning")
+  c:program("a", {})
+  c:run_for(1000)
+  t.ok(cron.command(c, "cancel", { kind = "a" }))
+  t.eq(severity(c, 3000), nil)
+end)
+
 t.it("a job is not overdue after the clock was set back during a run [slow]", function()
   local c <close> = start({ schedule = "* * * * *" }, { run_ms = 20000 })
   c:run_for(38000)
