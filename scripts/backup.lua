@@ -222,6 +222,9 @@ end
 
 monitor.start(KEY, schedule)
 
+-- `kv export` and `kv import` skip these keys.
+mk.unstable.health.publish("key_prefixes", { settings.prefix .. "/" })
+
 mk.while_leader("backup", function(lead)
   -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "backup" then

@@ -275,6 +275,9 @@ mk.unstable.queue.watch(queue, function(name)
 end)
 clock.start()
 
+-- `kv export` and `kv import` skip these keys.
+mk.unstable.health.publish("key_prefixes", { settings.prefix .. "/" })
+
 mk.while_leader("cron", function(lead)
   -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "cron" then

@@ -125,6 +125,9 @@ end
 
 local deliveries = Deliveries.open(settings, keys, rejected_events)
 
+-- `kv export` and `kv import` skip these keys.
+mk.unstable.health.publish("key_prefixes", { settings.prefix .. "/" })
+
 mk.while_leader("notify", function(lead)
   -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "notify" then

@@ -136,6 +136,9 @@ local function handle_request(req)
   return error_response(STATUSES[err.code] or 503, err.code, err.message)
 end
 
+-- `kv export` and `kv import` skip these keys.
+mk.unstable.health.publish("key_prefixes", { STORED, NAMED })
+
 mk.unstable.job.claim(function()
   local claims = {}
   for i, method in ipairs(settings.methods) do

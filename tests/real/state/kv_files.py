@@ -250,6 +250,25 @@ class Files(KvTest):
         self.load({}, "'' --prune --force")
         self.assertEqual(self.values(), skipped)
 
+    def test_records_under_a_custom_prefix_are_skipped(self):
+        settings = {
+            "request": "",
+            "cron": "jobs = {}",
+            "backup": "directory = 'backups', schedule = '@yearly'",
+            "notify": "argv = { 'true' }",
+        }
+        app = "{ script = 'bundled:%s', config = { prefix = 'app/%s', %s } }"
+        self.start(apps=", ".join(app % (name, name, text) for name, text in settings.items()))
+        for name in "cron", "backup", "notify":
+            self.propose("protect", prefix=f"app/{name}/", adopt=True)
+        own = ["app/request/stored/1", "app/request/named/a"]
+        own += ["app/cron/a", "app/backup/a", "app/notify/a"]
+        ordinary = dict.fromkeys(["app/request/a", "app/crontab"], 1)
+        self.store({**dict.fromkeys(own, 1), **ordinary})
+        self.assertEqual(json.loads(self.cli("kv export app/").stdout), ordinary)
+        done = self.load({}, "app/ --prune -o json")
+        self.assertEqual(json.loads(done.stdout)["deleted"], sorted(ordinary))
+
     def test_permissions_and_protection_are_checked_before_any_write(self):
         self.start()
         self.check_permissions()

@@ -27,9 +27,25 @@ local function starts_with(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
+-- Returns UNRESERVED_OWN_PREFIXES, and the prefixes that the running bundled scripts publish in the node's
+-- status. A user who may not read the status gets only the former.
+local function fetch_own_prefixes()
+  local prefixes = { table.unpack(UNRESERVED_OWN_PREFIXES) }
+  local status, err = cli.request "status"
+  if err and err.code == "denied" then
+    return prefixes
+  end
+  for _, app in ipairs(cli.check(status, err).apps) do
+    for _, prefix in ipairs(app.key_prefixes or {}) do
+      table.insert(prefixes, prefix)
+    end
+  end
+  return prefixes
+end
+
 -- Returns true if the key belongs to moonkeeper itself. Neither command transfers such a key.
-local function is_own_key(key)
-  for _, prefix in ipairs(UNRESERVED_OWN_PREFIXES) do
+local function is_own_key(key, own_prefixes)
+  for _, prefix in ipairs(own_prefixes) do
     if starts_with(key, prefix) then
       return true
     end
@@ -66,8 +82,9 @@ function transfer.export(args, flags)
   local values = {}
   local skipped = {}
   local revision = cli.integer_flag(flags, "revision", "a log index")
+  local own_prefixes = fetch_own_prefixes()
   for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
-    if is_own_key(record.key) or is_leased(record) then
+    if is_own_key(record.key, own_prefixes) or is_leased(record) then
       table.insert(skipped, record.key)
     else
       values[record.key] = record.value
@@ -130,16 +147,18 @@ local function compare(values, prefix, prunes)
   local changes = {}
   local records = {}
   local others = { unchanged = 0, skipped = {} }
+  local own_prefixes = fetch_own_prefixes()
   for _, record in ipairs(cli.list(prefix)) do
     local key = record.key
     records[key] = record
-    if prunes and values[key] == nil and not is_own_key(key) and not is_leased(record) then
+    local is_pruned = prunes and values[key] == nil
+    if is_pruned and not is_own_key(key, own_prefixes) and not is_leased(record) then
       changes[#changes + 1] = new_change("delete", key, nil, record)
     end
   end
   for key, value in pairs(values) do
     local record = records[key]
-    if is_own_key(key) or is_leased(record) then
+    if is_own_key(key, own_prefixes) or is_leased(record) then
       table.insert(others.skipped, key)
     elseif record and cli.to_msgpack(record.value) == cli.to_msgpack(value) then
       others.unchanged = others.unchanged + 1
