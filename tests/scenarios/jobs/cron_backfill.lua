@@ -242,3 +242,19 @@ t.it("a job that is removed and added again does not keep a failure", function()
   end
   t.eq(severity(c, 0), nil)
 end)
+
+t.it("the standing that a follower has saved survives the loss of that node", function()
+  local job = { name = "a", schedule = "@yearly", argv = { "a" }, nodes = { "n3" } }
+  local c <close> = t.cluster { n = 3, scripts = { "bundled:cron" }, config = { jobs = { job } } }
+  c:program("a", { run_ms = 10, code = 1 })
+  c:start(1)
+  c:start(2)
+  c:wait_leader()
+  c:start(3)
+  cron.request(c, "a")
+  t.eq(severity(c, 10000), "error")
+  t.eq(run(c, OLD_SLOT, 0), "error")
+  t.eq(cron.states(c, "a")[1], "03:00 ok")
+  c:crash(3)
+  t.eq(severity(c, 10000), "error")
+end)
