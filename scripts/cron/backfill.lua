@@ -3,6 +3,7 @@
 --
 -- Before a backfill starts, its node therefore saves the job's last success and failure in the cursor. They
 -- stand until another run succeeds, except that the backfill's success counts for the slots up to its own.
+-- The leader adds that success to the cursor, because the history will evict the run.
 --
 -- The ID of a run is JOB/TIME, followed by "+" and a suffix if the run is manual. IDs thus sort by slot.
 local mk = require "moonkeeper"
@@ -12,9 +13,8 @@ local plan = require "cron.plan"
 local REQUEST_MS = 5000
 local RETRY_MS = 1000
 
----@class cron.Backfill The latest backfill of a job, and the state of the job before it.
----@field id string ID of the run.
----@field slot_ms integer
+---@class cron.Standing The last success and failure of a job that has had a backfill.
+---@field backfill string? ID of the latest backfill, unless the other fields include its success.
 ---@field revivals integer? record.revivals
 ---@field successes integer record.counts.ok
 ---@field succeeded_ms integer Time up to which the successes count, or 0.
@@ -67,25 +67,32 @@ local function query(name, args)
   return reply
 end
 
--- Returns the time up to which the job's successes count, and the saved failure if it is still outstanding.
-local function find_standing(queue_name, record)
-  local saved = record.cursor and record.cursor.backfill
+--- Returns the cron.Standing of a job, which includes the backfill's success if there has been one. Returns
+--- nil if the job has had no backfill, or if another run has succeeded since. Raises the error of a query.
+---@return cron.Standing?
+function backfill.find_standing(queue_name, record)
+  local saved = record.cursor and record.cursor.standing
   if not saved or saved.revivals ~= record.revivals then
-    return record.succeeded_ms or 0
+    return nil
   end
-  local successes = (record.counts.ok or 0) - saved.successes
-  if successes == 0 then
-    return saved.succeeded_ms, saved.failure
+  local successes = record.counts.ok or 0
+  if successes == saved.successes then
+    return saved
   end
-  local run = successes == 1 and query("run", { queue = queue_name, id = saved.id })
+  if not saved.backfill or successes ~= saved.successes + 1 then
+    return nil
+  end
+  local run = query("run", { queue = queue_name, id = saved.backfill })
   if not run or run.state ~= "done" then
-    return record.succeeded_ms -- Another run has succeeded, or may have.
+    return nil
   end
-  local succeeded_ms = math.max(saved.succeeded_ms, saved.slot_ms)
-  if saved.failure and saved.failure.id > saved.id then
-    return succeeded_ms, saved.failure
-  end
-  return succeeded_ms
+  local has_later_failure = saved.failure and saved.failure.id > saved.backfill
+  return {
+    revivals = saved.revivals,
+    successes = successes,
+    succeeded_ms = math.max(saved.succeeded_ms, find_slot_ms(run)),
+    failure = has_later_failure and saved.failure or nil,
+  }
 end
 
 -- Makes one try of backfill.save_standing(), and raises an error on failure. Local reads are sufficient,
@@ -100,14 +107,15 @@ local function save_standing(queue, id)
   if not cursor or record.is_removed or not record.current or record.current.id ~= id then
     return
   end
-  local succeeded_ms, failure = find_standing(queue.name, record)
+  local standing = backfill.find_standing(queue.name, record)
+  local succeeded_ms = standing and standing.succeeded_ms or record.succeeded_ms or 0
+  local failure = standing and standing.failure
   local latest = record.failure
   if latest and latest.id ~= id and (not failure or latest.id > failure.id) then
     failure = latest
   end
-  cursor.backfill = {
-    id = id,
-    slot_ms = find_slot_ms(run),
+  cursor.standing = {
+    backfill = id,
     revivals = record.revivals,
     successes = record.counts.ok or 0,
     succeeded_ms = succeeded_ms,
@@ -117,7 +125,7 @@ local function save_standing(queue, id)
   assert(mk.unstable.queue.advance(queue, run.kind, change))
 end
 
---- Stores a cron.Backfill if the run is a backfill. Precedes every attempt.
+--- Stores a cron.Standing if the run is a backfill. Precedes every attempt.
 function backfill.save_standing(queue, run)
   if not run.slot:find "Z%+" then
     return
@@ -136,13 +144,13 @@ end
 ---@param kind queue.KindStatus
 function backfill.apply_standing(kind)
   local record = kind.record
-  local ok, succeeded_ms, failure = mk.task.try(find_standing, kind.queue, record)
-  if not ok then
-    return record -- The next examination tries again.
+  local ok, standing = mk.task.try(backfill.find_standing, kind.queue, record)
+  if not ok or not standing then
+    return record -- After an error, the next examination tries again.
   end
-  local corrected = { succeeded_ms = succeeded_ms }
+  local corrected = { succeeded_ms = standing.succeeded_ms }
   if not record.failure or record.failure.is_retrying then
-    corrected.failure = failure
+    corrected.failure = standing.failure
   end
   return setmetatable(corrected, { __index = record })
 end

@@ -373,13 +373,13 @@ end
 -- Updates the metrics of a job and returns its problems. `job` is nil if this node has no such job.
 function monitor.examine(kind, job)
   local name = kind.name
+  kind.record = backfill.apply_standing(kind)
   local record = kind.record
   local is_obsolete = not job and record.running == 0
   export_metrics(name, record, is_obsolete)
   if not job or record.pause then
     return nil
   end
-  kind.record = backfill.apply_standing(kind)
   return {
     [name] = describe_health(kind, job),
     [name .. "/placement"] = describe_placement(kind, job),

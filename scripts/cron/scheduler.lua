@@ -39,7 +39,7 @@ local encode = mk.msgpack.encode
 ---@field pause_version integer? Version of the last ended pause whose slots have been skipped.
 ---@field pending table? The next schedule, from Job:hold(): { schedule, tz, revivals, stamp }.
 ---@field resumed table? The end of a pause, from Job:hold(): { version, stamp }.
----@field backfill cron.Backfill? Written by the node that runs a backfill.
+---@field standing cron.Standing? See cron.backfill.
 
 ---@class cron.Change
 ---@field cursor cron.Cursor The new cursor.
@@ -274,6 +274,7 @@ function Job:advance(options, record, stranded, now_ms)
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
   cursor.resumed = nil
+  cursor.standing = backfill.find_standing(self.scheduler.queue.name, record)
   self:track_stranded_run(options, stranded)
   if self:has_waited_too_long(options) and is_current_run_expired(record, now_ms) then
     change.expire = true

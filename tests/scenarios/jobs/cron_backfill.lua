@@ -258,3 +258,19 @@ t.it("the standing that a follower has saved survives the loss of that node", fu
   c:crash(3)
   t.eq(severity(c, 10000), "error")
 end)
+
+t.it("a job stays overdue after the history has evicted its backfill", function()
+  local job = { history = 1, schedule = "* * * * *", overdue_ms = 5 * cron.MINUTE }
+  local c <close> = start(job, { run_ms = 10, code = 1 })
+  t.eq(severity(c, 6 * cron.MINUTE), "error")
+  t.eq(run(c, OLD_SLOT, 0), "error")
+  c:program("a", { run_ms = 10, code = 1 })
+  t.eq(severity(c, 2 * cron.MINUTE), "error")
+end, { timeout_ms = cron.HOUR })
+
+t.it("the metric of the last success counts a backfill for its slot", function()
+  local c <close> = start({}, {})
+  run(c, OLD_SLOT, 0)
+  local series = 'moonkeeper_script_cron_last_success_timestamp_seconds{app="cron",name="a"}'
+  t.eq(c:node(1):metrics()[series], cron.time "2020-01-01 03:00" // 1000)
+end)
