@@ -82,7 +82,7 @@ t.describe("a request", function()
       node:eval "return select(2, pcall(require('moonkeeper.core').http_request, 'A B'))",
       "token"
     )
-  end)
+  end, { modes = { "sim" } }) -- A real mock server accepts only the methods of a route.
 
   t.it("fails promptly with a descriptive error", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
