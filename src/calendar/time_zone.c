@@ -187,8 +187,7 @@ static uint32_t count_passed(const struct time_zone *zone, int64_t at_s)
 struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
 {
     const uint32_t passed = count_passed(zone, at_s);
-    const struct time_zone_transition *last = passed > 0 ? &zone->transitions[passed - 1] : NULL;
-    int64_t from_s = last != NULL ? last->at_s : INT64_MIN;
+    const int64_t from_s = passed > 0 ? zone->transitions[passed - 1].at_s : INT64_MIN;
     if (passed == zone->transitions_count && zone->has_rule) {
         struct time_zone_span span = zone_rule_span(&zone->rule, at_s);
         span.from_s = span.from_s > from_s ? span.from_s : from_s;
@@ -197,6 +196,6 @@ struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
     return (struct time_zone_span){
         .from_s = from_s,
         .to_s = passed < zone->transitions_count ? zone->transitions[passed].at_s : INT64_MAX,
-        .offset_s = last != NULL ? last->offset_s : zone->first_offset_s,
+        .offset_s = passed > 0 ? zone->transitions[passed - 1].offset_s : zone->first_offset_s,
     };
 }

@@ -47,31 +47,33 @@ static struct state_export **find_free_slot(struct node *n)
     return NULL;
 }
 
-/* Starts an export in the slot, which is NULL if none is free. */
-static enum err begin_export(struct node *n, const struct snapshot_chunk_request *q,
-                             struct state_export **slot, struct errmsg *errmsg)
+/* Checks that the current state can serve the request, and gets its position. */
+static enum err locate_state(struct node *n, const struct snapshot_chunk_request *q,
+                             struct store_pos *last, struct errmsg *errmsg)
 {
-    struct store_pos last = {.index = n->apply.last_applied};
-    if (!snapshot_is_state_complete(n) || last.index < max_u64(q->min, 1)) {
+    last->index = n->apply.last_applied;
+    if (!snapshot_is_state_complete(n) || last->index < max_u64(q->min, 1)) {
         return err_format(errmsg, ERR_BUSY, "cannot read the state: this node is catching up");
     }
-    last.term = raft_term_at(n->raft, last.index);
+    last->term = raft_term_at(n->raft, last->index);
     /* A reader from another node can continue here if no entry has been applied since. */
-    if (q->last.index != 0 && (q->last.index != last.index || q->last.term != last.term)) {
+    if (q->last.index != 0 && (q->last.index != last->index || q->last.term != last->term)) {
         return err_format(errmsg, ERR_EXPIRED, "the requested state is no longer available");
     }
-    if (slot == NULL) {
-        return err_format(errmsg, ERR_BUSY, "cannot read the state: too many backups are running");
-    }
+    return ERR_OK;
+}
+
+static struct state_export *begin_export(struct node *n, struct store_pos last,
+                                         uint64_t offset_bytes)
+{
     struct state_export *x = NEW(struct state_export);
-    *slot = x;
     struct buffer meta = {0};
     snapshot_encode_current_meta(n, &meta);
     x->root = state_snapshot_take(n->state);
-    x->next_bytes = q->offset_bytes;
+    x->next_bytes = offset_bytes;
     snapshot_encoder_init(&x->encoder, n->cluster_id, last, buffer_bytes(&meta), x->root);
     buffer_close(&meta);
-    return ERR_OK;
+    return x;
 }
 
 /* Returns the bytes at next_bytes. Encodes at most one piece, to bound the time that a request
@@ -96,11 +98,17 @@ enum err state_export_read(struct node *n, const struct snapshot_chunk_request *
 {
     struct state_export **slot = find_export(n, request);
     if (slot == NULL) {
-        slot = find_free_slot(n);
-        const enum err err = begin_export(n, request, slot, errmsg);
+        struct store_pos last = {0};
+        const enum err err = locate_state(n, request, &last, errmsg);
         if (err != ERR_OK) {
             return err;
         }
+        slot = find_free_slot(n);
+        if (slot == NULL) {
+            return err_format(errmsg, ERR_BUSY,
+                              "cannot read the state: too many backups are running");
+        }
+        *slot = begin_export(n, last, request->offset_bytes);
     }
     struct state_export *x = *slot;
     struct bytes chunk = next_chunk(x);
