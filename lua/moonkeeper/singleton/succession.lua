@@ -4,8 +4,8 @@
 --   Work starts only if the wanted version declares it, and only beside work with which it shares a version.
 --
 -- A version declares the singletons and the leader-only work that it registers while it loads or applies
--- settings. The wanted version is the one on trial, or else the current one. Work is identified by its title,
--- which consists of its kind and its name, such as "singleton backup".
+-- settings. The wanted version is the one on trial once a node has loaded it, or else the current one. Work
+-- is identified by its title, which consists of its kind and its name, such as "singleton backup".
 --
 -- Each node's app manager stores its declarations under one key per app. Work first appears there, then
 -- acquires its holder key or the leadership, and then checks the rule. If two starts conflict, the later
@@ -223,7 +223,7 @@ local function read_view(app)
   local deployed = apps[app] or {} -- A removed app has no version, so none of its work is wanted.
   local wanted = deployed.candidate or deployed.current
   if wanted then
-    view.wanted = by_version[wanted.id]
+    view.wanted = by_version[wanted.id] or (deployed.current and by_version[deployed.current.id])
   end
   local own = find_own_declaration(records)
   if own then

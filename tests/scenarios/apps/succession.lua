@@ -177,6 +177,22 @@ t.it("removed leader-only work does not start on a new leader [slow]", function(
   t.eq(#list_runs "old", 1)
 end)
 
+t.it("removed work does not start while no node has loaded the next version [slow]", function()
+  local old = work("leader", "old", { program = "other" })
+  local slow = singleton_on(first, "a", "slow")
+  t.ok(deploy {})
+  t.ok(deploy { old, slow, singleton_on(second, "b", "slow") })
+  -- Stopping b delays the rollback on `second`, and stopping a delays the next version on `first`.
+  t.ok(deploy({ old, slow }, { wait = false }))
+  c:run_for(2500)
+  t.ok(c:propose("mk.apps", "rollback", { name = "app", version = 1 }))
+  c:run_for(1000)
+  t.ok(deploy({}, { edition = 2, wait = false }))
+  t.ok(c:transfer(second))
+  t.ok(c:wait_rollout "app")
+  t.eq(#list_runs "old", 1)
+end)
+
 t.it("a preferred standby does not take over a removed singleton [slow]", function()
   t.ok(deploy {
     work("singleton", "old", { prefer = { "n" .. first, "n" .. leader } }),
