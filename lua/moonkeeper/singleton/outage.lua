@@ -429,7 +429,9 @@ end
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
   if node and not find_member(node) then
-    outages.mark_active(self) -- The vacancy begins only when the lease has expired.
+    -- Neither the vacancy nor the time that failures can explain begins until the lease has expired.
+    outages.mark_active(self)
+    outage.since_ms = core.now_ms()
     return describe_nonmember(self, outage, node)
   end
   local progress = node and fetch_progress(self, node)

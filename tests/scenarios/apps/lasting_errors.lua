@@ -5,6 +5,7 @@
 -- causes app_manager_failed, so app_manager.lua tests it on a fake node.
 local t = require "moonkeeper.test"
 local core = require "moonkeeper.core"
+local source_app = require "lib.source_app"
 local tasks = require "lib.tasks"
 
 t.requires "sim"
@@ -400,6 +401,32 @@ t.it("a singleton that a removed member keeps holding is an error [slow]", funct
   c:stop(3) -- Without a quorum, the lease does not expire.
   wait_error(c, { code = "app_report", text = "held by n2" }, "after the removal")
 end, OPTIONS)
+
+t.it(
+  "the wait for a removed member's lease does not count toward an earlier failure [slow]",
+  function()
+    local source = [[
+    mk.singleton("work", function()
+      assert(not mk.kv.set("failed", true, { if_version = 0 }), "the first attempt fails")
+      note "started"
+      mk.task.sleep(math.huge)
+    end, { ttl_ms = 20000 })]]
+    local c <close> = source_app.start(source, {}, 3)
+    local holder = c:run_until(function()
+      return c:events({ name = "my.note" })[1]
+    end, 10000).node
+    c:crash(holder, { host = true })
+    c:wait_leader()
+    t.ok(c:remove(holder))
+    for _ = 1, 150 do
+      c:run_for(200)
+      for _, problem in ipairs(t.ok(c:wait_leader():status()).problems) do
+        t.eq(problem.severity, "warning", problem.cause)
+      end
+    end
+    t.eq(#source_app.list_notes(c), 2)
+  end
+)
 
 t.it("one oversized write is not an error", function()
   local c <close> = start { trouble = "retry" }
