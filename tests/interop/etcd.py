@@ -70,7 +70,7 @@ class Etcd(Gateway):
         wait_until(self.is_ready, 20, "etcd to respond")
 
     def stop(self):
-        self.process.kill()
+        self.process.terminate()  # After SIGKILL, etcd 3.4 can replay its log to a different state.
         self.process.wait()
         self.connection.close()
 
@@ -82,6 +82,7 @@ class Etcd(Gateway):
             return False
 
     def close(self):
+        self.process.kill()  # A graceful stop would wait for the open watches.
         self.stop()
         shutil.rmtree(self.directory)
 
