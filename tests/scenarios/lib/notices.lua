@@ -65,6 +65,19 @@ function notices.committed(c)
   return at
 end
 
+-- Returns true if a node has started in the interval without having shut down first.
+local function has_crashed(c, node, from_ms, until_ms)
+  for _, event in ipairs(c:events { node = node, since_ms = from_ms }) do
+    if event.name == "shutdown" or event.time_ms > until_ms then
+      return false
+    end
+    if event.name == "witness.started" then
+      return true
+    end
+  end
+  return false
+end
+
 -- Checks that a node never resends a notification under the same token after the receiver has
 -- acknowledged it, even if the delivery record could not be committed. Do not use this check in tests
 -- that pause nodes, because the task can then be canceled before it processes the response.
@@ -72,7 +85,8 @@ function notices.check_no_resend(c)
   local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do
     local what = notice.id .. " under token " .. notice.token
-    if accepted_ms[what] then
+    -- A node's own alarms keep the token 0 after a crash, which can precede the record of their delivery.
+    if accepted_ms[what] and not has_crashed(c, notice.node, accepted_ms[what], notice.at_ms) then
       t.fail(
         ("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(
           what,

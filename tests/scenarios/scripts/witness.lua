@@ -1,6 +1,8 @@
 -- Sends a request to the test server when this node applies the log entry that marks a notification as
--- accepted. Used by tests/scenarios/lib/notices.lua.
+-- accepted, and emits an event when it starts. Used by tests/scenarios/lib/notices.lua.
 local mk = require "moonkeeper"
+
+mk.emit "witness.started"
 
 mk.on("commit", function(ev)
   if ev.kind ~= "command" or ev.machine ~= "kv" or ev.err then
