@@ -624,6 +624,8 @@ class KnownBugs(unittest.TestCase):
 
     FILE = os.path.join(HERE, "bugs", "all.lua")
     FAULTS_NEEDED = {"faulty_recovery": 2, "stale_cache": 2, "stale_problem": 2, "watch_gap": 2}
+    # If the first leader's clock is the furthest behind, only a second election sets the time back.
+    FAULTS_NEEDED["wall_clock"] = 2
 
     def list_bugs(self):
         names = re.findall(r": buggy (\w+)", run(self.FILE, "--list").stdout)
