@@ -158,7 +158,9 @@ local function find_leftover(node, declaration, own_work)
     return nil
   end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
-    if not own_work[title] and succession.may_hold(node, title) then
+    -- The cleanup of leader-only work can outlast the leadership. Only its own host waits for that.
+    local is_local_leader_work = node == me and not is_singleton(title)
+    if not own_work[title] and (is_local_leader_work or succession.may_hold(node, title)) then
       -- No key shows whether leader-only work is running, so the leader has to declare that it has ended.
       if not is_singleton(title) then
         request_refresh(node)

@@ -142,6 +142,22 @@ t.it("leader-only work becomes a singleton of the same name after its cleanup", 
   t.ge(run.started_ms, c:programs("undo")[1].ended_ms or math.huge)
 end)
 
+t.it("added work waits for a cleanup that outlasts the leadership of its host [slow]", function()
+  c:program("undo", { run_ms = 15000 })
+  t.ok(deploy({ work("leader", "a", { cleanup = "undo", program = "other" }) }, { trial_ms = 0 }))
+  wait_running "a"
+  local singleton = work("singleton", "a", { nodes = { "n" .. leader } })
+  t.ok(deploy({ singleton }, { trial_ms = 0, wait = false }))
+  c:run_for(1000)
+  c:isolate(leader)
+  c:run_for(2000)
+  c:heal()
+  local run = poll(function()
+    return c:programs("job")[1]
+  end, 30000, "the singleton")
+  t.ge(run.started_ms, c:programs("undo")[1].ended_ms or math.huge)
+end)
+
 t.it("a node that fails to list the work of an app does not declare that it has none", function()
   t.ok(deploy({ work("singleton", "a") }, { trial_ms = 0 }))
   wait_running "a"
