@@ -19,7 +19,7 @@ local IS_IGNORED = { clock_skew = true, script_error = true, hook_unmatched = tr
 --   elections the number of elections that the test can have caused
 --   probe     the latest value of the key that commit hooks copy
 --   written   the number of writes in the ledger when the last sample began
---   bans      { program, from_ms, until_ms } for each period in which removed work must not start elsewhere
+--   bans      { program, change, from_ms, until_ms } for each period in which removed work must not move
 local Oracle = {}
 Oracle.__index = Oracle
 
@@ -122,14 +122,20 @@ end
 
 --- Forbids the work of `old` that `new` lacks to move, from the given time until lift_bans().
 ---@param new changes.Version? Nil if the app is removed.
-function Oracle:ban_removed(old, new, from_ms)
+---@param change { app: string, start_ms: number }
+function Oracle:ban_removed(old, new, change, from_ms)
   local kept = {}
   for _, work in ipairs(new and new.work or {}) do
     kept[work.program] = true
   end
   for _, work in ipairs(old and old.work or {}) do
     if not kept[work.program] then
-      table.insert(self.bans, { program = work.program, from_ms = from_ms, until_ms = math.huge })
+      table.insert(self.bans, {
+        program = work.program,
+        change = new and change,
+        from_ms = from_ms,
+        until_ms = math.huge,
+      })
     end
   end
 end
@@ -145,6 +151,21 @@ function Oracle:lift_bans(version)
   end
 end
 
+-- Returns true if the cluster could know at that time which work a change has removed. Unless the whole app
+-- is removed, some node must have loaded the new version.
+function Oracle:is_known(change, at_ms)
+  if not change then
+    return true
+  end
+  for _, event in ipairs(self.c:events { since_ms = change.start_ms }) do
+    local is_load = event.name == "reload" or event.name == "config_change"
+    if is_load and event.app == change.app and event.time_ms < at_ms then
+      return true
+    end
+  end
+  return false
+end
+
 function Oracle:check_succession(earlier, run)
   if run.from_ms < earlier.until_ms then
     t.fail(
@@ -155,7 +176,8 @@ function Oracle:check_succession(earlier, run)
     return
   end
   for _, ban in ipairs(self.bans) do
-    if ban.program == run.program and ban.from_ms <= run.from_ms and run.from_ms < ban.until_ms then
+    local is_in_force = ban.from_ms <= run.from_ms and run.from_ms < ban.until_ms
+    if ban.program == run.program and is_in_force and self:is_known(ban.change, run.from_ms) then
       t.fail("removed work started elsewhere: " .. describe_run(run))
     end
   end

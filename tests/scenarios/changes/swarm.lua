@@ -83,7 +83,8 @@ end
 -- Records the outcome of a change that began at start_ms.
 local function adopt(app, version, start_ms)
   -- A fault can move work before its removal is certain, and such a start may still be under way.
-  oracle:ban_removed(app.current, version, is_undisturbed and start_ms or c:now_ms() + 1000)
+  local from_ms = is_undisturbed and start_ms or c:now_ms() + 1000
+  oracle:ban_removed(app.current, version, { app = app.name, start_ms = start_ms }, from_ms)
   app.current, app.last, is_undisturbed = version, version or app.last, false
   app.has_rollout = false
   if version and not version.defect then
