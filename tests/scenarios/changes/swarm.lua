@@ -349,13 +349,17 @@ local function change_app_with_lost_requests()
   end)
 end
 
--- Without a trial, a broken version can become current. `status` must then say so until it is replaced.
 local function force_broken()
   settle()
   local app = pick(apps)
-  local version = versions.spoil(app.working)
-  deploy(app, version, 0)
-  if app.current ~= version then
+  deploy(app, versions.spoil(app.working), 0)
+end
+
+-- A broken version can become current without a trial, or if a fault keeps its work from running during the
+-- trial. `status` must then say so until it is replaced.
+local function correct_if_broken(app)
+  local version = app.current
+  if not version or not version.defect then
     return
   end
   oracle:wait_reported(list_current())
@@ -427,6 +431,9 @@ t.it("the result of changes does not depend on their history", function()
       settle()
     end
     pick(KINDS_OF_STEP)()
+    for _, app in ipairs(apps) do
+      correct_if_broken(app)
+    end
   end
   settle()
 end, { modes = { "sim" }, timeout_ms = 1800000 })
