@@ -47,7 +47,7 @@ for overlap, outcome in pairs { skip = "ok", queue = "ok", kill = "killed" } do
   end)
 end
 
-t.it("a slot runs even if the leader has not yet seen the backfill that precedes it", function()
+t.it("a slot runs even if the leader has not yet seen the preceding backfill [slow]", function()
   for delay_ms = 7980, 7996 do
     local c <close> = start({}, { run_ms = 1000 })
     c:run_for(delay_ms)
