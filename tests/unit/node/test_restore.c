@@ -606,7 +606,8 @@ static void libraries_are_tested_before_any_file_is_used(void **ctx)
     (void)ctx;
     const struct restore_env none = {0};
     fesetround(FE_UPWARD);
-    const enum err restored = restore_from_backup(&none, NULL, NULL, NULL, NULL);
+    const enum err restored = restore_from_backup(&none, NULL, &(struct snapshot_reader){0},
+                                                  &(struct restore_review){0}, NULL);
     const enum err recovered =
         restore_from_survivor(&none, &(struct survivor){0}, &(struct restore_review){0}, NULL);
     fesetround(FE_TONEAREST);
