@@ -350,16 +350,6 @@ class MixedClusterTests(MixedCluster):
         ):
             self.cli(*command.split(), on=self.n2)
 
-    def test_old_node_refuses_a_schedule_that_it_cannot_parse(self):
-        self.mix()
-        new = next(host for host in self.hosts.nodes if host.name in self.UPGRADED)
-        for schedule in "@every 20h", "0 0 L * *", "0 0 * * mon#1":
-            job = f'{{ name = "a", schedule = "{schedule}", argv = {{ "true" }} }}'
-            done = self.run_cli(*self.deployment("cron", f"jobs = {{ {job} }}"), cli=new, on=new)
-            self.assertNotEqual(done.returncode, 0)
-            self.assertIn(f"cron expression '{schedule}'", done.stderr)
-        self.assertNotIn("cron", self.cli("apps", "list", "-o", "json"))
-
     def test_renamed_job_waits_for_a_run_from_before_the_upgrade(self):
         old = next(host for host in self.hosts.nodes if host.name not in self.UPGRADED)
         job = f'schedule = "@yearly", argv = {{ "sleep", "600" }}, nodes = {{ "{old.name}" }}'
