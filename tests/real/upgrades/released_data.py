@@ -341,6 +341,10 @@ class Release09(Release06):
     archive = "0.9.0.tar.xz"
 
 
+class Release010(Release06):
+    archive = "0.10.0.tar.xz"
+
+
 class Release04(Release05):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True
