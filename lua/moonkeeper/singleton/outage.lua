@@ -2,7 +2,7 @@
 --
 -- An outage begins when the holder changes or declares that it is not working. It ends when a holder is
 -- stable, which means that its work has stayed up for failures.stable_ms(). The other nodes question the
--- holder only during an outage.
+-- holder only during an outage, and at the end of a trial.
 --
 -- A singleton can have three problems on a node:
 --
@@ -172,6 +172,23 @@ function outages.update(self)
   self.outage.is_delayed = starts.find_delay(self) ~= nil
   if held then
     self.outage.cause = find_fault(self, held) or self.outage.cause
+  end
+end
+
+--- Begins an outage if the holder is offline or answers that its work is not stable. Its key does not show a
+--- loss of power, because the key remains until the lease expires.
+function outages.verify_holder(self)
+  local node = find_holder(self)
+  local member = node and find_member(node)
+  if not member then
+    return -- update() has seen this.
+  end
+  -- If an online holder does not answer, only the link to it may have failed.
+  local progress = member.online and fetch_progress(self, node)
+  if not member.online or progress and not progress.is_stable then
+    self.stable_token = nil
+    outages.update(self)
+    self.unsettled:set()
   end
 end
 

@@ -7,6 +7,7 @@
 -- `self` is a singleton.Record, and `deployment` is a work_registry.Trial.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
+local keys = require "moonkeeper.singleton.keys"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local stored = require "moonkeeper.util.stored"
@@ -18,7 +19,8 @@ local stored = require "moonkeeper.util.stored"
 ---@field nodes table<string, true> Nodes of those attempts.
 ---@field count integer Failures that count against the version.
 ---@field failure string? Description of the last failure.
----@field preparing_ms integer When a node was last seen running the option `prepare`.
+---@field busy_ms integer When the holder's key last named this node, or a node was running `prepare`.
+---@field is_holder_verified boolean? True once the holder has been questioned after the trial period.
 
 local FAILURES_MAX = 2
 
@@ -65,11 +67,15 @@ local function collect_failures(self, observed, deployment)
 end
 
 -- Asks the nodes why none takes the singleton, and returns the reason once they have all had the time to.
--- Updates observed.preparing_ms.
+-- Updates observed.busy_ms.
 local function poll_for_refusal(self, observed, deployment)
+  -- A key from before this node's reboot is a vacancy for the outage, but no node can claim until it expires.
+  if keys.get(self.name, "holder") == core.info().id then
+    observed.busy_ms = core.now_ms()
+  end
   local limit_ms = outages.DOWN_MS + outages.rise_ms(self)
   local vacant_ms = core.now_ms()
-    - math.max(self.outage.held_ms, deployment.began_ms, observed.preparing_ms)
+    - math.max(self.outage.held_ms, deployment.began_ms, observed.busy_ms)
   -- The limit is 10 s plus the time to pass the first health checks. The nodes are asked from half of
   -- it on, and a node that is still running `prepare` restarts the count.
   if vacant_ms < limit_ms // 2 then
@@ -79,7 +85,7 @@ local function poll_for_refusal(self, observed, deployment)
   for _, member in ipairs(core.members()) do
     local answer = member.online and rivals.ask(self, member.id) or {}
     if answer.is_preparing then
-      observed.preparing_ms = core.now_ms()
+      observed.busy_ms = core.now_ms()
       return nil
     end
     if answer.check_failure then
@@ -94,20 +100,24 @@ end
 function trial.judge(self, deployment)
   if not self.trial_observations or self.trial_observations.id ~= deployment.id then
     self.trial_observations =
-      { id = deployment.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
+      { id = deployment.id, tokens = {}, nodes = {}, count = 0, busy_ms = 0 }
   end
-  local count, failure = collect_failures(self, self.trial_observations, deployment)
+  local observed = self.trial_observations
+  local count, failure = collect_failures(self, observed, deployment)
   local has_reported_failure = failure and self.outage and self.outage.is_error
   if count >= FAILURES_MAX or has_reported_failure then
     return failure
+  end
+  if deployment.ended_ms and not self.outage and not observed.is_holder_verified then
+    outages.verify_holder(self)
+    observed.is_holder_verified = true
   end
   if not self.outage then
     return nil
   end
   local wait_reason = ("singleton %s has not stayed up yet"):format(self.name)
   -- The polling begins once all nodes have switched, but its result counts only after the trial period.
-  local refusal = deployment.began_ms
-    and poll_for_refusal(self, self.trial_observations, deployment)
+  local refusal = deployment.began_ms and poll_for_refusal(self, observed, deployment)
   if not deployment.ended_ms then
     return nil, wait_reason
   end

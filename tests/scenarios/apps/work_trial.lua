@@ -266,3 +266,67 @@ for _, kind in ipairs { "leader", "singleton" } do
     LONG
   )
 end
+
+-- Runs the worker "a" on a holder, and changes it to `argv`. The holder's host loses power either before that
+-- deployment, or after two nodes have loaded it. Returns the state of the new version.
+local function change_around_power_loss(holder, moment, reboots, argv)
+  local c <close> = start()
+  t.ok(deploy(c, { worker("a", { nodes = { "n" .. holder } }) }))
+  t.ok(deploy(c, { worker "a" }))
+  local function lose_power()
+    c:crash(holder, { host = true })
+    if reboots then
+      c:restart(holder)
+    end
+  end
+  if moment == "before" then
+    lose_power()
+    c:run_for(3000)
+  end
+  local config, began_ms = { workers = { worker("a", { argv = argv }) } }, c:now_ms()
+  t.ok(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 1000, wait = false }))
+  if moment == "during" then
+    c:run_until(function()
+      return c:events({ name = "config_change", since_ms = began_ms })[2]
+    end, 10000)
+    c:run_for(600) -- They find the holder stable, under the old version.
+    lose_power()
+  end
+  local history
+  repeat
+    c:run_for(1000)
+    history = c:query("mk.apps", "history", { name = "worker" })
+  until history and not history.rollout
+  return history.versions[#history.versions].state
+end
+
+-- The holder's key outlasts its host, so the other nodes see no change until the lease has expired.
+for holder = 1, 3 do
+  for _, reboots in ipairs { true, false } do
+    local fault = ("n%d %s"):format(holder, reboots and "reboots" or "loses power")
+    t.it(
+      ("broken work is rejected if its holder %s during the rollout [slow]"):format(fault),
+      function()
+        t.eq(change_around_power_loss(holder, "during", reboots, { "exits" }), "failed")
+      end,
+      LONG
+    )
+    t.it(
+      ("healthy work is accepted if its holder %s before the rollout [slow]"):format(fault),
+      function()
+        t.eq(change_around_power_loss(holder, "before", reboots, { "a", "changed" }), "accepted")
+      end,
+      LONG
+    )
+  end
+end
+
+t.it("a broken link to the holder does not fail a version that keeps its work [slow]", function()
+  local c <close> = start()
+  local holder = c:leader().id % 3 + 1
+  local kept = worker("a", { nodes = { "n" .. holder } })
+  t.ok(deploy(c, { kept }))
+  c:cut(holder, holder % 3 + 1)
+  c:cut(holder % 3 + 1, holder)
+  t.ok(deploy(c, { kept, worker("b", { nodes = { "n" .. c:leader().id } }) }))
+end, LONG)
