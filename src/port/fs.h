@@ -26,7 +26,8 @@ enum fs_open_flags {
     FS_CREATE = 1 << 1,
     FS_EXCLUSIVE = 1 << 2, /* With FS_CREATE, fail with ERR_EXISTS if the file exists. */
     /* Bypass the page cache where possible: reads come from the device, and writes start on their
-     * way to it at once. This is only a hint, and makes nothing durable. */
+     * way to it at once. Where the file system overwrites in place, the next sync of any file then
+     * makes them durable. This is only a hint, so safety must not depend on it. */
     FS_UNCACHED = 1 << 3,
 };
 

@@ -131,6 +131,11 @@ void store_probe(struct store *s, struct store_commit commit)
     executor_submit(s->options.disk, &p->job);
 }
 
+bool store_has_synced_commit(const struct store *s, uint64_t index)
+{
+    return s->probe.syncs && s->probe.commit.entry.index >= index;
+}
+
 static void ignore_result(struct executor_job *job)
 {
     (void)job;

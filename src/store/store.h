@@ -177,6 +177,8 @@ struct store_commit {
  * probe also advances the watermark, and syncs it if the log has been idle since the previous probe.
  * Recovery detects the loss of any write that precedes the watermark. */
 void store_probe(struct store *s, struct store_commit commit);
+/* Returns true if the latest probe syncs a watermark that covers this committed entry. */
+bool store_has_synced_commit(const struct store *s, uint64_t index);
 /* Queues the last update of the watermark before a clean stop. Call it at most once. */
 void store_record_stop(struct store *s, struct store_commit commit);
 /* Returns the error that the last completed probe found, or NULL. A write that finds the data

@@ -47,12 +47,21 @@ static struct state_export **find_free_slot(struct node *n)
     return NULL;
 }
 
+/* Returns true if the node can apply more of its recovered log without a leader. A node that cannot
+ * must still allow a backup of what it has. */
+static bool is_recovery_advancing(const struct node *n)
+{
+    return catch_up_is_recovering(n) && n->stuck.at == 0 &&
+           skip_lookup(n, n->apply.last_applied + 1) != SKIP_WAIT;
+}
+
 /* Checks that the current state can serve the request, and gets its position. */
 static enum err locate_state(struct node *n, const struct snapshot_chunk_request *q,
                              struct store_pos *last, struct errmsg *errmsg)
 {
     last->index = n->apply.last_applied;
-    if (!snapshot_is_state_complete(n) || last->index < max_u64(q->min, 1)) {
+    if (!snapshot_is_state_complete(n) || is_recovery_advancing(n) ||
+        last->index < max_u64(q->min, 1)) {
         return err_format(errmsg, ERR_BUSY, "cannot read the state: this node is catching up");
     }
     last->term = raft_term_at(n->raft, last->index);

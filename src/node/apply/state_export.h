@@ -19,8 +19,8 @@ struct state_exports {
 /* Appends [index, term, end, bytes] to out. Index 0 starts an export of the current state. The
  * bytes are empty while a new export advances to the requested offset.
  *
- * Errors: BUSY (too many exports, or the state does not include entry min yet), EXPIRED (the
- * requested state is no longer available). */
+ * Errors: BUSY (too many exports, or the state does not include entry min or has not been recovered
+ * yet), EXPIRED (the requested state is no longer available). */
 enum err state_export_read(struct node *n, const struct snapshot_chunk_request *request,
                            struct buffer *out, struct errmsg *errmsg);
 /* Ends the exports whose readers have been idle for too long. */

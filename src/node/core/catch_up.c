@@ -20,6 +20,11 @@ bool node_has_caught_up(const struct node *n)
     return n->catch_up.done;
 }
 
+bool catch_up_is_recovering(const struct node *n)
+{
+    return !n->catch_up.done && n->apply.last_applied < n->catch_up.recovered_index;
+}
+
 void catch_up_limit_replay(struct node *n, raft_index index)
 {
     if (index < n->catch_up.replay_index) {
@@ -62,14 +67,14 @@ static bool has_current_state(const struct node *n)
 {
     const raft_index applied = n->apply.last_applied;
     struct machine_info first;
-    return raft_leader(n->raft) != 0 && applied >= n->catch_up.index &&
+    return applied >= n->catch_up.index &&
            raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
            (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
 }
 
 void catch_up_round(struct node *n)
 {
-    if (n->catch_up.done) {
+    if (n->catch_up.done || raft_leader(n->raft) == 0) {
         return;
     }
     /* A stuck node cannot advance further, so there is nothing to wait for. */

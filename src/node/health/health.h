@@ -43,9 +43,14 @@ struct peer_health {
     int64_t clock_origin_ms; /* See base/majority_clock.h. */
 };
 
+/* The manual promises that a restarted node has every change that it had applied for 5 s. After the
+ * last write, it takes two probes to sync the watermark. */
+enum { HEALTH_WATERMARK_INTERVAL_US = 2250000 };
+
 struct health {
     uint64_t sample_us;    /* Time of the next sample. */
     uint64_t samples;      /* Number of samples taken. */
+    uint64_t watermark_us; /* Time of the next check for an outdated watermark. */
     struct stall write;    /* A queued write has not completed. */
     struct stall probe;    /* store_probe() has not completed. */
     struct stall commit;   /* The entry at `position` has not been committed. */
@@ -69,6 +74,9 @@ void health_write(struct node *n, bool with_problems, struct buffer *out);
 
 /* Updates the stalls in struct health, and periodically starts a probe of the disk. */
 void health_sample_progress(struct node *n);
+/* Starts an additional probe if the watermark is outdated and the periodic probe is too late, which
+ * it is only with a long heartbeat interval. */
+void health_advance_watermark(struct node *n, uint64_t now_us);
 /* Returns how long a write or a probe has made no progress. */
 uint64_t health_disk_stall_us(const struct node *n);
 /* Returns true if the disk is stalled or unwritable. */
@@ -119,6 +127,7 @@ void health_check_machines(struct node *n, struct problems *out);
 
 /* Returns the time between samples. */
 uint64_t health_interval_us(const struct node *n);
+void health_start(struct node *n);
 void health_tick(struct node *n, uint64_t now_us);
 uint64_t health_deadline(const struct node *n);
 

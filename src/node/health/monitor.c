@@ -83,9 +83,19 @@ static void announce_changes(struct node *n)
     *previous = current;
 }
 
+void health_start(struct node *n)
+{
+    n->health.sample_us = node_now(n) + health_interval_us(n);
+    n->health.watermark_us = node_now(n) + HEALTH_WATERMARK_INTERVAL_US;
+}
+
 void health_tick(struct node *n, uint64_t now_us)
 {
     if (now_us < health_deadline(n)) {
+        return;
+    }
+    health_advance_watermark(n, now_us);
+    if (now_us < n->health.sample_us) {
         return;
     }
     n->health.sample_us = now_us + health_interval_us(n);
@@ -103,5 +113,8 @@ void health_tick(struct node *n, uint64_t now_us)
 
 uint64_t health_deadline(const struct node *n)
 {
-    return n->started && !n->failed ? n->health.sample_us : UINT64_MAX;
+    if (!n->started || n->failed) {
+        return UINT64_MAX;
+    }
+    return min_u64(n->health.sample_us, n->health.watermark_us);
 }

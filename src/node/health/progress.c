@@ -36,11 +36,24 @@ static void update_backlog(const struct node *n, struct stall *s, struct backlog
     update_stall(n, s, b.done < awaited, awaited);
 }
 
+void health_advance_watermark(struct node *n, uint64_t now_us)
+{
+    if (now_us < n->health.watermark_us) {
+        return;
+    }
+    n->health.watermark_us = now_us + HEALTH_WATERMARK_INTERVAL_US;
+    const struct store_commit commit = node_durable_commit(n);
+    if (!store_has_synced_commit(n->store, commit.entry.index)) {
+        store_probe(n->store, commit);
+    }
+}
+
 static void sample_disk(struct node *n)
 {
     struct health *h = &n->health;
     if (h->samples % SAMPLES_PER_PROBE == 0) {
         store_probe(n->store, node_durable_commit(n));
+        h->watermark_us = node_now(n) + HEALTH_WATERMARK_INTERVAL_US;
     }
     struct store_status disk;
     store_status(n->store, &disk);

@@ -192,12 +192,21 @@ static void extend_warning(const struct node *n, struct known_token *known)
     known->warn_until_us = node_now(n) + (uint64_t)HOUR_MS * 1000;
 }
 
+static enum err postpone_verification(struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_BUSY,
+                      "cannot verify the token yet: the node has no leader or is catching up");
+}
+
 /* Looks up a user, reloading the cache if necessary. The use of a rotated token raises a warning.
- * Errors: DENIED, BUSY (the user is unknown, but this node may be behind), or see
- * machines_query(). */
+ * Errors: DENIED, BUSY (this node may be too far behind to tell), or see machines_query(). */
 static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
                           struct user *out, struct errmsg *errmsg)
 {
+    /* The snapshot can contain a token that was revoked long ago. */
+    if (catch_up_is_recovering(n)) {
+        return postpone_verification(errmsg);
+    }
     enum err e = ERR_OK;
     if (!n->users.is_current) {
         guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
@@ -224,8 +233,7 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
     if (is_up_to_date(n)) {
         return err_format(errmsg, ERR_DENIED, "unknown or revoked token");
     }
-    return err_format(errmsg, ERR_BUSY,
-                      "cannot verify the token yet: the node has no leader or is catching up");
+    return postpone_verification(errmsg);
 }
 
 void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t expires_ms)

@@ -38,6 +38,7 @@ struct fs_file {
     struct sim_fs *fs;
     struct inode *inode;
     bool writable;
+    bool uncached;  /* FS_UNCACHED */
     uint64_t epoch; /* fs->epoch at open time */
     LIST_ENTRY(fs_file) link;
 };
@@ -51,6 +52,7 @@ struct fs_change {
     struct inode *inode; /* affected inode; NULL for mkdir and RENAME */
     /* WRITE and SIZE: */
     bool lost;       /* dropped by a failed sync, so later syncs skip it */
+    bool in_device;  /* overwrite that has bypassed the page cache, so any sync flushes it */
     bool torn;       /* partial write that must survive the crash */
     uint64_t offset; /* range of the affected bytes */
     uint64_t length;

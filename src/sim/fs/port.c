@@ -49,6 +49,7 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
     *file = (struct fs_file){.fs = fs,
                              .inode = sim_fs_inode_ref(found->inode),
                              .writable = (flags & FS_WRITE) != 0,
+                             .uncached = (flags & FS_UNCACHED) != 0,
                              .epoch = fs->epoch};
     LIST_INSERT_HEAD(&fs->files, file, link);
     *out = file;
@@ -96,6 +97,7 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
     uint64_t new_size = inode->size > end ? inode->size : end;
     struct fs_change change = {.kind = CHANGE_WRITE,
                                .inode = inode,
+                               .in_device = file->uncached && new_size == inode->size,
                                .offset = offset,
                                .length = size,
                                .old_size = inode->size,
@@ -165,7 +167,8 @@ static enum err fs_sync(struct fs_file *file)
     struct fs_change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
-        if (c->inode != file->inode || !sim_fs_change_is_data(c) || c->lost) {
+        const bool is_flushed = c->inode == file->inode || c->in_device;
+        if (!is_flushed || !sim_fs_change_is_data(c) || c->lost) {
             continue;
         }
         if (err == ERR_OK) {

@@ -107,6 +107,86 @@ static void nodes_stop_before_entry_that_crashed_twice(void **ctx)
     rig_end(c);
 }
 
+/* Returns a cluster whose nodes are stuck at an entry that their watermarks cover. */
+static struct cluster *start_stuck(struct poison *p)
+{
+    struct cluster *c = start(p);
+    static struct reply lost;
+    propose_poison(c, &lost);
+    EVENTUALLY(c, all_stuck(c) && cluster_leader(c) != CLUSTER_NO_HOST);
+    assert_true(cluster_run(c, 5 * SECOND));
+    return c;
+}
+
+/* A reboot erases the count of crashes, and the node then meets the entry before any leader. */
+static void lone_node_stops_before_the_entry(void **ctx)
+{
+    (void)ctx;
+    struct poison p = {.hosts = 7};
+    struct cluster *c = start_stuck(&p);
+    const raft_index at = stuck_at(c, 0);
+    for (uint32_t host = 0; host < 3; host++) {
+        sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
+    }
+    sim_process_boot(cluster_host(c, 0));
+    EVENTUALLY(c, stuck_at(c, 0) == at);
+    assert_rejected(
+        rig_call(c, 0, "query", "[\"kv\",\"get\",{\"key\":\"a\"},{\"read\":\"local\"}]"), ERR_BUSY);
+    struct buffer backup = {0};
+    assert_int_equal(state_export_read(sim_process_node(cluster_host(c, 0)),
+                                       &(struct snapshot_chunk_request){0}, &backup, NULL),
+                     ERR_OK);
+    buffer_close(&backup);
+
+    cluster_boot_all(c);
+    EVENTUALLY(c, all_stuck(c) && cluster_leader(c) != CLUSTER_NO_HOST);
+    assert_true(cluster_run(c, 3 * SECOND)); /* Let the leader learn the followers' progress. */
+    assert_int_equal(request_skip(c, 0, at, false), ERR_OK);
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 0) == 0);
+    rig_end(c);
+}
+
+/* The node has the entry in its log, but not the marker. */
+static void node_that_has_missed_the_skip_recovers(void **ctx)
+{
+    (void)ctx;
+    struct poison p = {.hosts = 7};
+    struct cluster *c = start_stuck(&p);
+    const raft_index at = stuck_at(c, 0);
+    const uint32_t leader = cluster_leader(c), absent = (leader + 1) % 3;
+    sim_process_terminate(cluster_host(c, absent), SIM_END_HOST);
+    assert_int_equal(request_skip(c, leader, at, true), ERR_OK);
+    cluster_boot_all(c);
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, absent) == 0);
+    rig_end(c);
+}
+
+/* The watermark covers the entry but not its marker, which only a leader can confirm. */
+static void lone_node_waits_for_a_recent_skip(void **ctx)
+{
+    (void)ctx;
+    struct poison p = {.hosts = 7};
+    struct cluster *c = start_stuck(&p);
+    const raft_index at = stuck_at(c, 0);
+    const uint32_t leader = cluster_leader(c);
+    assert_int_equal(request_skip(c, leader, at, false), ERR_OK);
+    for (uint32_t host = 0; host < 3; host++) {
+        sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
+    }
+    sim_process_boot(cluster_host(c, leader));
+    assert_true(cluster_run(c, 10 * SECOND));
+    struct node *n = sim_process_node(cluster_host(c, leader));
+    assert_int_equal(skip_lookup(n, at), SKIP_WAIT);
+    assert_int_equal(node_last_applied(n), at - 1);
+    struct buffer backup = {0};
+    assert_int_equal(state_export_read(n, &(struct snapshot_chunk_request){0}, &backup, NULL),
+                     ERR_OK);
+    buffer_close(&backup);
+    cluster_boot_all(c);
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, leader) == 0);
+    rig_end(c);
+}
+
 /* An uncommitted skip can still be overwritten, in which case the entry must be applied. */
 static void entry_waits_for_uncommitted_skip(void **ctx)
 {
@@ -397,6 +477,9 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(nodes_stop_before_entry_that_crashed_twice),
+        cmocka_unit_test(lone_node_stops_before_the_entry),
+        cmocka_unit_test(node_that_has_missed_the_skip_recovers),
+        cmocka_unit_test(lone_node_waits_for_a_recent_skip),
         cmocka_unit_test(entry_waits_for_uncommitted_skip),
         cmocka_unit_test(apply_is_retried_after_out_of_memory),
         cmocka_unit_test(stuck_node_resyncs_from_healthy_peer),
