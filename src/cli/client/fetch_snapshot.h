@@ -11,8 +11,8 @@
 #include "port/fs.h"
 
 /* Downloads a snapshot into an empty file. The caller must verify the result. If local is set, the
- * node's current state is used and no leader is required. Errors: IO, NO_SPACE, or any error from
- * retry_call(). */
+ * node's current state is used, no leader is required, and later entries in that node's log are
+ * reported on standard error. Errors: IO, NO_SPACE, or any error from retry_call(). */
 enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
                         struct fs_file *file, struct errmsg *errmsg);
 

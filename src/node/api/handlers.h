@@ -42,6 +42,7 @@ void method_step_down(const struct call *c, struct params *p);
 void method_snapshot(const struct call *c, struct params *p);
 void method_snapshot_read(const struct call *c, struct params *p);
 void method_state_read(const struct call *c, struct params *p);
+void method_last_index(const struct call *c, struct params *p);
 void method_scrub(const struct call *c, struct params *p);
 void method_snapshot_resync(const struct call *c, struct params *p);
 void method_log_skip(const struct call *c, struct params *p);

@@ -106,6 +106,9 @@ const struct node_method node_methods[] = {
      "read the next chunk of a snapshot from memory; index 0 selects the current state, which must "
      "include entry min",
      method_state_read, METHOD_INTERNAL | METHOD_DOWNLOADS},
+    {"last_index", "backup", "", "an index",
+     "return the index of the last entry in this node's log", method_last_index,
+     METHOD_INTERNAL | METHOD_IGNORES_STATE},
     {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      method_snapshot_resync, METHOD_INTERNAL | METHOD_IGNORES_STATE},
     {"scrub", "admin", "", "a count",

@@ -51,6 +51,17 @@ void method_state_read(const struct call *c, struct params *p)
     buffer_close(&result);
 }
 
+void method_last_index(const struct call *c, struct params *p)
+{
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    struct buffer result = {0};
+    write_u64(&result, raft_last_index(c->n->raft));
+    call_reply_buffer(c, &result);
+}
+
 void method_snapshot_resync(const struct call *c, struct params *p)
 {
     struct errmsg errmsg = {""};

@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Tests `moonkeeper backup`, `restore` and `recover`, including node failures during a backup."""
+import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import stat
 import subprocess
@@ -13,7 +15,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import SHORT_ELECTION_MS, Cluster, reserve_port, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
-from msgpack_rpc import Client  # noqa: E402
+from msgpack_rpc import Client, RpcError  # noqa: E402
 
 VALUE = "v" * 50000
 
@@ -173,6 +175,49 @@ class Backup(unittest.TestCase):
         result = self.backup("--local")
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("; 100 keys", result.stdout)
+
+    def restart_alone(self, node):
+        for other in self.cluster.nodes:
+            if other.is_running():
+                other.stop()
+        node.start()
+        wait_until(node.status, 20, "the node to restart")
+
+    def test_lone_node_saves_what_it_had_applied(self):
+        self.cluster.wait_applied(self.leader)
+        follower = next(node for node in self.cluster.nodes if node is not self.leader)
+        follower.stop()
+        self.restart_alone(follower)
+        result = self.backup("--local", ports=[follower.client])
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertIn("; 100 keys", result.stdout)
+
+    def test_local_backup_counts_the_later_entries(self):
+        self.cluster.wait_applied(self.leader)
+        self.assertNotIn("later", self.backup("--local").stderr)
+        # Paused followers leave the leader in office for long enough to append an entry.
+        followers = [node for node in self.cluster.nodes if node is not self.leader]
+        client = Client(self.leader.address(), 10.0)
+        for node in followers:
+            os.kill(node.node_pid(), signal.SIGSTOP)
+        with contextlib.closing(client), self.assertRaises((OSError, RpcError)):
+            client.call("propose", "kv", "set", {"key": "late", "value": 1}, timeout=1.0)
+        for node in followers:
+            node.kill(guardian=True)
+        self.restart_alone(self.leader)
+
+        result = self.backup("--local", "-o", "json")
+        count = self.leader.status()["last_index"] - json.loads(result.stdout)["index"]
+        self.assertGreater(count, 0)
+        self.assertRegex(result.stderr, f"has {count} later entr.* recover .* keeps")
+
+    def test_local_backup_of_an_empty_node_ends_with_its_timeout(self):
+        self.leader.stop()
+        shutil.rmtree(self.leader.data)
+        self.restart_alone(self.leader)
+        result = self.backup("--local", "--timeout", "500ms")
+        self.assertIn("cannot read the state", result.stderr)
+        self.assertFalse(os.path.exists(self.file))
 
     def test_state_is_rescued_after_the_data_directories_are_deleted(self):
         def put():
