@@ -12,6 +12,8 @@ local receiver = require "notify.receiver"
 
 local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
 local NOTE_MS = 1000 -- time for which a message waits for its note
+-- Hosts that boot together get this long to find each other before a missing quorum is reported.
+local BOOT_MS = 60000
 local CHANGES_MAX = 100
 local HOOK = { name = "notify" }
 local UNRESOLVED <const> = false
@@ -73,6 +75,7 @@ end
 ---@class notify.QuorumChange A loss or a recovery of the quorum.
 ---@field event notify.Event
 ---@field ended mk.TaskEvent? Only a loss has this. It is set when the quorum returns.
+---@field is_reported boolean? True for a loss that this app has queued for delivery.
 ---@field loss notify.QuorumChange? For a recovery, the loss that it ends, if this app has seen it.
 
 --- Reports quorum_lost and, if wanted, quorum_regained. One task handles both, which keeps them in order.
@@ -83,37 +86,45 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
   local changes = mk.task.channel(CHANGES_MAX)
   local loss ---@type notify.QuorumChange? the latest loss
 
-  -- The note is removed when the recovery is recorded. If recoveries are not wanted, it would stay forever.
-  local function note_loss(event)
-    if wants_recovery then
-      write_note(note, event)
-    end
-  end
-
   -- The outbox gets the event in any case. If it has been accepted here, the leader does not send it again.
   local function report_loss(change)
-    note_loss(change.event)
+    write_note(note, change.event)
     if send(change.event, change.ended) then
       change.event.state = "accepted"
       change.event.finished_ms = mk.time.wall_ms()
-      note_loss(change.event)
+      write_note(note, change.event)
     end
     enqueue(change.event)
   end
 
   local function report_recovery(change)
-    enqueue(change.event, function()
+    local function end_loss()
       if loss == change.loss then -- Otherwise, the note belongs to a later loss.
         remove_note(note)
       end
-    end)
+    end
+    if wants_recovery then
+      enqueue(change.event, end_loss)
+    else
+      end_loss()
+    end
   end
 
-  -- The app has started without a quorum. That is news only if its predecessor has failed to deliver a loss.
+  local function queue_loss(change)
+    change.is_reported = true
+    changes:send(change)
+  end
+
+  -- The app has started without a quorum. That is news unless a predecessor has delivered the loss.
   local function resume_loss(change)
-    change.event = read_note(note)
-    if change.event and change.event.state == "pending" and not change.ended.is_set then
-      changes:send(change)
+    local noted = read_note(note)
+    if noted then
+      change.event = noted
+    else
+      change.ended:wait(math.max(0, BOOT_MS - mk.info().uptime_ms))
+    end
+    if change.event.state == "pending" and not change.ended.is_set then
+      queue_loss(change)
     end
   end
 
@@ -122,22 +133,20 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
     if ev.replayed then
       mk.task.spawn_daemon(resume_loss, loss)
     else
-      changes:send(loss)
+      queue_loss(loss)
     end
   end, HOOK)
   mk.on("quorum_regained", function(ev)
     if loss then
       loss.ended:set()
     end
-    if not wants_recovery then
-      return
-    end
     local recovery = { event = events.describe(ev), loss = loss }
-    if not ev.replayed then
+    local has_reported_loss = loss and loss.is_reported
+    if has_reported_loss or not ev.replayed then
       changes:send(recovery)
       return
     end
-    -- The app has just started with a quorum. That is a recovery only if its predecessor has left a note.
+    -- This is the app's first quorum. That is a recovery only if its predecessor has left a note.
     -- Another task looks for it, because a slow disk must not delay the hook for the next loss.
     mk.task.spawn_daemon(function()
       if mk.fs.stat(note) and loss == recovery.loss then

@@ -284,6 +284,7 @@ t.describe("notify.collector", function()
     function node.raft.is_leader()
       return true
     end
+    node.fs = { write = function() end, remove = function() end } -- for the notes of direct.lua
     function node.http.post(_, request)
       t.eq(request.headers.authorization, "secret")
       table.insert(node.posts, node.time.now_ms())

@@ -3,11 +3,15 @@
 -- The list of apps is read again whenever that state machine or the node's witness role has changed. During a
 -- rollout, the loop of an app takes the steps of participant.lua. At other times, it makes the node run the
 -- accepted version (instance.lua). It ends once the app has been removed and has stopped.
+--
+-- A node that finds no leader after its start cannot read the list. It runs only the apps that
+-- lone_start.lua selects, until the list replaces that selection.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local store_declarations = require "moonkeeper.apps.manager.declarations"
 local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.manager.job_output"
+local lone_start = require "moonkeeper.apps.manager.lone_start"
 local loop = require "moonkeeper.apps.loop"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -24,6 +28,7 @@ local WITNESS_FILE = ".mk-witness"
 local WITNESS_STOP_MS = 300000 -- A witness does not know the stop_ms of the services.
 
 local desired = {} -- The result of the "list" query: { current, candidate, rollout } by app name.
+local has_list = false -- True once that query has succeeded.
 -- The change counter host.state().deployments at the time of that query. It is 0 until this node has seen a
 -- deployment.
 local deployments_seen = 0
@@ -76,6 +81,7 @@ local function spawn_app_loop(name)
   instances[name] = instance
   participants[name] = participant
   loop.spawn("app " .. name, function()
+    instance:set_alone(not has_list)
     if instance:app() then
       serve_restart(instance)
     end
@@ -244,6 +250,7 @@ local function update_desired(deployments, is_witness)
     return 0 -- A rollback may have been committed during the delay.
   end
   desired = apps
+  has_list = true
   deployments_seen = deployments
   was_witness = is_witness
   if deployments > 0 then
@@ -273,8 +280,25 @@ local function supervise_app_loops()
   return is_starting, has_rollout
 end
 
+-- A step of the loop that starts the apps of a node that has been unable to read the list.
+local function start_alone()
+  if has_list then
+    return loop.STOP
+  end
+  local apps, delay_ms = lone_start.select_apps()
+  if not apps or has_list then -- The list may have arrived during the selection.
+    return delay_ms
+  end
+  desired = apps
+  for _, name in ipairs(names.sorted_keys(apps)) do
+    spawn_app_loop(name)
+  end
+  return loop.STOP
+end
+
 core.handle(host.INSPECT_PREFIX .. "app_reloads", report_reloads)
 loop.spawn("declared work", update_declarations)
+loop.spawn("apps without a leader", start_alone)
 
 --- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 return function()

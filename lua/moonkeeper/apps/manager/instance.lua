@@ -33,6 +33,7 @@ local READ_TIMEOUT_MS = 10000 -- A file on a hung mount must not block a rollbac
 ---@class apps.Instance
 ---@field name string
 ---@field is_loading boolean? True while the host replaces the app, including the old version's grace periods.
+---@field is_alone boolean? True while the node has only its own, possibly outdated, list of apps.
 ---@field loaded_id integer? ID of the version that was last loaded successfully.
 ---@field loaded_reloads integer? The node's count of reloads at that load.
 ---@field loaded_restarts integer? The same for forced reloads, which restart even unchanged apps.
@@ -64,6 +65,15 @@ function Instance:has_started()
   return self.has_tried or self.loaded_id or not host.state().deployed_apps
 end
 
+--- Sets `is_alone`. A version that was loaded alone is later loaded once more, which does not
+--- restart it, so that hook_starts.lua learns of it.
+function Instance:set_alone(is_alone)
+  if self.is_alone and not is_alone then
+    self.loaded_reloads = nil
+  end
+  self.is_alone = is_alone
+end
+
 --- Returns this node's ID and labels, for references.resolve().
 function Instance.describe_node()
   local id = core.info().id
@@ -87,16 +97,12 @@ function Instance.new_file_reader(name)
   end
 end
 
--- Returns the bundle of a version. Returns nil if it cannot be read at present, and nil and a message if it
--- is malformed.
-local function fetch_bundle(version)
-  local encoded = core.request(
-    "query",
-    "mk.apps",
-    "bundle",
-    { id = version.id },
-    { read = "local" }
-  )
+--- Returns the bundle of a version. Returns nil if it cannot be read at present, and nil and a
+--- message if it is malformed.
+function Instance.fetch_bundle(version)
+  -- A bundle never changes, so the node needs only the entry that has deployed it, and no leader.
+  local options = { read = "local", index = version.id }
+  local encoded = core.request("query", "mk.apps", "bundle", { id = version.id }, options)
   if not encoded then
     return nil
   end
@@ -191,12 +197,13 @@ function Instance:try_load(version, options)
     return false, "the node's configuration file defines an app with the same name"
   end
   -- The log index after which new commit hooks start, or nil if that is not known yet.
-  local index = hook_starts.find(self.name, version)
+  -- The search also records and purges, which an outdated list of apps must not cause.
+  local index = self.is_alone and 0 or hook_starts.find(self.name, version)
   local state = host.state(self.name)
   if not index or state.is_busy then
     return false
   end
-  local bundle, bundle_err = fetch_bundle(version)
+  local bundle, bundle_err = Instance.fetch_bundle(version)
   if not bundle then
     return false, bundle_err
   end
