@@ -5,6 +5,7 @@ local Ledger = require "ledger"
 local Oracle = require "oracle"
 local Reports = require "reports"
 local bad_neighbor = require "bad_neighbor"
+local lone_start = require "lone_start"
 local lost_requests = require "lost_requests"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -385,6 +386,17 @@ local function change_app_beside_failing_app()
   end
 end
 
+-- All hosts lose power, and one returns alone for long enough to load notify.
+local function restart_alone()
+  settle()
+  is_undisturbed = false
+  reports:allow_errors()
+  oracle.elections = oracle.elections + 2
+  local members = oracle:list_members()
+  lone_start.check(oracle, members, pick(members))
+  command("remove", { name = lone_start.APP })
+end
+
 local KINDS_OF_STEP = {
   change_app,
   change_app,
@@ -401,6 +413,7 @@ local KINDS_OF_STEP = {
   change_members,
   force_broken,
   change_app_beside_failing_app,
+  restart_alone,
 }
 
 t.it("the result of changes does not depend on their history", function()
