@@ -3,7 +3,9 @@
  * A partitioned node or one with a hung disk accepts a request and then lets it time out. A client
  * that has several endpoints therefore asks a node for its health before sending the request. This
  * also protects requests that cannot be repeated. If a node fails after receiving a request, the
- * client sends that request again only if it is a read or the cluster deduplicates it. */
+ * client sends that request again only if it is a read or the cluster deduplicates it.
+ *
+ * A command waits at most one timeout for a leader, however many attempts and requests it makes. */
 #include <string.h>
 #include <unistd.h>
 
@@ -15,7 +17,11 @@
 #include "net/rpc/client.h"
 #include "wire/view.h"
 
-enum { RETRY_DELAY_US = 50000 };
+enum {
+    RETRY_DELAY_US = 50000,
+    LATE_CONNECT_US = 500000, /* see choose_connect_us() */
+    HEALTH_US = 100000,       /* for the question that follows a failure */
+};
 
 /* Which nodes can serve a request. */
 enum scope {
@@ -47,7 +53,7 @@ static const struct {
     {"app_trace", {SCOPE_NODE, true}},       {"app_check", {SCOPE_NODE, true}},
     {"app_reloads", {SCOPE_NODE, true}},     {"hook_skip", {SCOPE_NODE, false}},
     {"cleanups_clear", {SCOPE_NODE, false}}, {"app_scrub", {SCOPE_NODE, true}},
-    {"scrub", {SCOPE_NODE, true}},
+    {"scrub", {SCOPE_NODE, true}},           {"whoami", {SCOPE_NODE, true}},
 };
 
 static bool is_local_read(struct bytes options)
@@ -63,6 +69,10 @@ static struct policy find_policy(const char *method, struct bytes params)
         return (struct policy){SCOPE_CLUSTER, !view_is_nil(view_get(options, "idempotency_key"))};
     }
     if (strcmp(method, "query") == 0) {
+        /* A local read with an index says itself how recent the data must be. */
+        if (is_local_read(options) && !view_is_nil(view_get(options, "index"))) {
+            return (struct policy){SCOPE_NODE, true};
+        }
         return (struct policy){is_local_read(options) ? SCOPE_REPLICA : SCOPE_CLUSTER, true};
     }
     if (strcmp(method, "range") == 0 && is_local_read(view_at(params, 1))) {
@@ -90,21 +100,29 @@ struct request {
     /* Error of an attempt that a failing node cut short, or ERR_OK. It is reported in place of
      * later transient errors, which could wrongly suggest that the request has not run. */
     enum err interruption;
+    char last_recipient[ADDRESS_TEXT_MAX]; /* Empty until a node has received the request. */
+    /* The first node that has answered but was skipped, or empty. The later passes begin there. */
+    char first_skipped[ADDRESS_TEXT_MAX];
     struct buffer *out;
 };
 
 /* Endpoint that served the previous request. It is tried first, so that a watch or a listing does
  * not wait for the same failed endpoint repeatedly. */
 static char preferred[ADDRESS_TEXT_MAX];
+/* Start of the first request that has found no ready node, or has waited in vain for a leader. It
+ * is 0 once the leader has answered again. Some commands continue after such a request, and their
+ * later ones must not repeat the search or the wait. */
+static uint64_t outage_start_us;
 
 /* Checks that a node meets r->required_health. Errors: NOT_LEADER if it does not, which also sets
  * r->has_skipped; DENIED; UNREACHABLE, even after a timeout, because the request itself has not
  * been sent. */
-static enum err check_health(struct request *r, struct rpc_client *client, struct errmsg *errmsg)
+static enum err check_health(struct request *r, struct rpc_client *client, uint64_t limit_us,
+                             struct errmsg *errmsg)
 {
     struct buffer health = {0};
     enum err e = client_send(client, "health", (struct bytes){0},
-                             min_u64(r->timeout_us / 4, CLIENT_CONNECT_US_MAX), &health, errmsg);
+                             min_u64(r->timeout_us / 4, limit_us), &health, errmsg);
     if (e == ERR_OK && !view_bool(buffer_bytes(&health), r->required_health)) {
         r->has_skipped = true;
         e = err_format(errmsg, ERR_NOT_LEADER, "no leader is known to any reachable node");
@@ -113,13 +131,24 @@ static enum err check_health(struct request *r, struct rpc_client *client, struc
     return e == ERR_TIMEOUT || e == ERR_OUTCOME_UNKNOWN ? ERR_UNREACHABLE : e;
 }
 
+static uint64_t time_until_us(uint64_t deadline_us)
+{
+    const uint64_t now_us = retry_now_us();
+    return deadline_us > now_us ? deadline_us - now_us : 0;
+}
+
 /* Sends the request. A failing node may still report that it is healthy, so a request that can be
  * repeated on another node gets only half of its timeout until an attempt has been interrupted. */
 static enum err send_request(struct request *r, struct rpc_client *client, struct errmsg *errmsg)
 {
     bool is_shortened = r->has_alternatives && r->policy.is_idempotent && r->interruption == ERR_OK;
+    uint64_t timeout_us = is_shortened ? r->timeout_us / 2 : r->timeout_us;
+    /* The first attempt gets its time even if unreachable endpoints have used up the timeout. */
+    const bool is_repetition = r->last_recipient[0] != 0;
+    if (is_repetition && r->policy.is_idempotent) {
+        timeout_us = min_u64(timeout_us, time_until_us(r->deadline_us));
+    }
     r->was_sent = true;
-    const uint64_t timeout_us = is_shortened ? r->timeout_us / 2 : r->timeout_us;
     enum err e = client_send(client, r->method, r->params, timeout_us, r->out, errmsg);
     if (e == ERR_TIMEOUT && is_shortened) {
         /* Unlike a read, a command that has timed out may have changed the state. */
@@ -128,21 +157,39 @@ static enum err send_request(struct request *r, struct rpc_client *client, struc
     return e;
 }
 
+/* Returns the time limit for a connection. When a wait for a leader runs out, each endpoint has had
+ * its full time once, and the hosts that are switched off must not extend the wait much. */
+static uint64_t choose_connect_us(const struct request *r, const char *endpoint)
+{
+    const uint64_t full_us = min_u64(r->timeout_us, CLIENT_CONNECT_US_MAX);
+    const bool has_answered =
+        strcmp(endpoint, preferred) == 0 || strcmp(endpoint, r->first_skipped) == 0;
+    if (outage_start_us == 0 || !r->has_alternatives || has_answered) {
+        return full_us;
+    }
+    const uint64_t left_us = time_until_us(outage_start_us + r->timeout_us);
+    return min_u64(full_us, max_u64(left_us, LATE_CONNECT_US));
+}
+
 static enum err try_endpoint(struct request *r, const char *endpoint, struct errmsg *errmsg)
 {
     struct rpc_client *client = NULL;
-    enum err e = client_open(r->cli, endpoint, min_u64(r->timeout_us, CLIENT_CONNECT_US_MAX), -1,
-                             &client, errmsg);
+    const uint64_t connect_us = choose_connect_us(r, endpoint);
+    enum err e = client_open(r->cli, endpoint, connect_us, -1, &client, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
     if (r->required_health != NULL) {
-        e = check_health(r, client, errmsg);
+        e = check_health(r, client, connect_us, errmsg);
+        if (e == ERR_NOT_LEADER && r->first_skipped[0] == 0) {
+            text_copy(r->first_skipped, sizeof r->first_skipped, endpoint);
+        }
         if (e != ERR_OK) {
             goto done;
         }
     }
     e = send_request(r, client, errmsg);
+    text_copy(r->last_recipient, sizeof r->last_recipient, endpoint);
 done:
     rpc_client_close(client);
     /* SHUTDOWN means that this attempt had no effect, so it must not hide an earlier
@@ -173,12 +220,12 @@ static bool can_fail_over(const struct request *r, enum err e)
     return may_have_run ? r->policy.is_idempotent : r->policy.scope != SCOPE_NODE;
 }
 
-/* Returns the part of the list that starts with the preferred endpoint, or the whole list. */
-static const char *find_preferred(const char *list)
+/* Returns the part of the list that starts with the wanted endpoint, or the whole list. */
+static const char *find_endpoint(const char *list, const char *wanted)
 {
     char endpoint[ADDRESS_TEXT_MAX];
     for (const char *at = list, *rest = list; client_next_endpoint(&rest, endpoint); at = rest) {
-        if (strcmp(endpoint, preferred) == 0) {
+        if (strcmp(endpoint, wanted) == 0) {
             return at;
         }
     }
@@ -200,7 +247,9 @@ static bool is_more_informative(enum err e, enum err earlier)
 static enum err try_endpoints(struct request *r, struct errmsg *errmsg)
 {
     credentials_reload_token();
-    const char *list = credentials_endpoints(r->cli), *first = find_preferred(list), *rest = first;
+    const char *list = credentials_endpoints(r->cli);
+    const char *start = r->first_skipped[0] != 0 ? r->first_skipped : preferred;
+    const char *first = find_endpoint(list, start), *rest = first;
     enum err result = ERR_OK, e;
     r->has_skipped = r->was_sent = false;
     do {
@@ -233,10 +282,40 @@ static bool should_retry(const struct request *r, enum err e)
         return true; /* The request has had no effect. */
     }
     if (e == ERR_NOT_LEADER && r->has_skipped) {
-        return true; /* An election ends soon. */
+        /* An election ends soon. */
+        return outage_start_us == 0 || retry_now_us() < outage_start_us + r->timeout_us;
     }
     /* A crashed node usually restarts quickly. */
     return r->interruption != ERR_OK && r->policy.is_idempotent && retry_is_transient(e);
+}
+
+/* Returns true if the node that has last received the request says that it has no leader. */
+static bool lacks_leader(const struct request *r)
+{
+    struct buffer health = {0};
+    struct errmsg ignored;
+    const enum err e = client_call(r->cli, r->last_recipient, "health", (struct bytes){0},
+                                   HEALTH_US, &health, &ignored);
+    const bool result = e == ERR_OK && !view_bool(buffer_bytes(&health), "has_leader");
+    buffer_close(&health);
+    return result;
+}
+
+/* Returns the error to report for a request whose last pass has ended with e. */
+static enum err explain_failure(const struct request *r, enum err e, struct errmsg *errmsg)
+{
+    if (r->interruption != ERR_OK && retry_is_transient(e)) {
+        e = r->interruption;
+    }
+    /* A restarted node is busy until it has a leader, and a read that the client has cut short
+     * times out. Neither has had an effect, and both would hide the cause. */
+    const bool has_waited = e == ERR_BUSY || (e == ERR_TIMEOUT && r->policy.is_idempotent &&
+                                              strcmp(r->method, "propose") != 0);
+    const bool can_ask = r->policy.scope != SCOPE_NODE && r->last_recipient[0] != 0;
+    if (has_waited && can_ask && lacks_leader(r)) {
+        return err_format(errmsg, ERR_NOT_LEADER, "no leader is known");
+    }
+    return e;
 }
 
 const char *client_last_endpoint(void)
@@ -244,32 +323,51 @@ const char *client_last_endpoint(void)
     return preferred;
 }
 
+/* Returns the field of the "health" reply without which a node cannot serve a request, or NULL. */
+static const char *find_least_health(const struct request *r)
+{
+    /* A single node normally waits for a leader itself, but it would do so for a whole timeout. */
+    const bool is_checked = r->has_alternatives || outage_start_us != 0;
+    return is_checked && r->policy.scope == SCOPE_CLUSTER ? "has_leader" : NULL;
+}
+
 enum err client_try(const struct cli *cli, const char *method, struct bytes params,
                     struct buffer *out, struct errmsg *errmsg)
 {
+    const uint64_t start_us = retry_now_us();
     struct request r = {.cli = cli,
                         .method = method,
                         .params = params,
                         .policy = find_policy(method, params),
                         .timeout_us = cli->timeout_ms * 1000,
-                        .deadline_us = retry_now_us() + cli->timeout_ms * 1000,
+                        .deadline_us = start_us + cli->timeout_ms * 1000,
                         .has_alternatives = strchr(credentials_endpoints(cli), ',') != NULL,
                         .out = out};
     /* The first pass looks for a node that is ready. */
-    r.required_health = r.has_alternatives && r.policy.scope != SCOPE_NODE ? "ready" : NULL;
+    const bool is_search =
+        r.has_alternatives && r.policy.scope != SCOPE_NODE && outage_start_us == 0;
+    r.required_health = is_search ? "ready" : find_least_health(&r);
     enum err e = try_endpoints(&r, errmsg);
     if (e == ERR_DENIED && credentials_has_token_file()) { /* The token may have been rotated. */
         e = try_endpoints(&r, errmsg);
     }
     /* Later passes require less, because a node that is not ready may still be able to serve the
      * request or explain why it cannot. */
-    r.required_health = r.has_alternatives && r.policy.scope == SCOPE_CLUSTER ? "has_leader" : NULL;
-    if (r.has_skipped && !r.was_sent) {
+    r.required_health = find_least_health(&r);
+    if (is_search && r.has_skipped && !r.was_sent) {
+        outage_start_us = start_us;
         e = try_endpoints(&r, errmsg);
     }
-    while (should_retry(&r, e) && retry_now_us() + RETRY_DELAY_US < r.deadline_us) {
+    while (should_retry(&r, e) && time_until_us(r.deadline_us) > RETRY_DELAY_US) {
         usleep(RETRY_DELAY_US);
         e = try_endpoints(&r, errmsg);
     }
-    return r.interruption != ERR_OK && retry_is_transient(e) ? r.interruption : e;
+    if (r.policy.scope == SCOPE_CLUSTER) {
+        if (!retry_is_transient(e)) {
+            outage_start_us = 0;
+        } else if (outage_start_us == 0 && time_until_us(r.deadline_us) <= RETRY_DELAY_US) {
+            outage_start_us = start_us;
+        }
+    }
+    return e == ERR_OK ? e : explain_failure(&r, e, errmsg);
 }

@@ -208,8 +208,10 @@ enum err retry_call(struct retry *retry, const char *method, struct bytes params
             return err_format(errmsg, ERR_CANCELED, "canceled");
         }
     } while (retry_now_us() < deadline_us);
-    /* The deadline cut the last attempt short, so report the earlier error. */
-    if (e == ERR_TIMEOUT && node_error != ERR_OK) {
+    /* The deadline cut the last attempt short, or that attempt went to one of the members whose
+     * absence has cost the quorum. The earlier error says more. */
+    const bool lacks_quorum = e == ERR_UNREACHABLE && node_error == ERR_NOT_LEADER;
+    if (lacks_quorum || (e == ERR_TIMEOUT && node_error != ERR_OK)) {
         *errmsg = node_errmsg;
         return node_error;
     }
