@@ -43,6 +43,7 @@ local rivals = require "moonkeeper.singleton.rivals"
 local standbys = require "moonkeeper.singleton.standbys"
 local succession = require "moonkeeper.singleton.succession"
 local task = require "moonkeeper.api.task"
+local unlisted_work = require "moonkeeper.util.unlisted_work"
 local trial = require "moonkeeper.singleton.trial"
 local work_registry = require "moonkeeper.work.registry"
 
@@ -149,6 +150,7 @@ local function publish()
     list[i] = describe_status(self, state)
   end
   core.publish_status("singletons", list)
+  unlisted_work.set("singletons", false)
 end
 
 local function publish_loop()
@@ -653,6 +655,7 @@ return function(name, fn, opts)
   self.task = core.spawn_daemon(run_candidate, self)
   core.set_urgent(self.task, URGENT)
   by_name[name] = self
+  unlisted_work.set("singletons", true)
   on_state()
   return self
 end

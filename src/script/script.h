@@ -628,6 +628,9 @@ struct slice script_host_hooks(const struct script_host *host);
  * reload. is_stopping is true while a replaced or removed app waits for its tasks and processes to
  * end. memory_bytes is 0 in simulation. The caller owns the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
+/* Returns true if the node has tried to start each deployed app. A later call of script_host_apps()
+ * then includes them. [any thread] */
+bool script_host_has_started_apps(struct script_host *host);
 
 /* Appends a newline and a sentence for each task or timer that a function still waits for although it
  * has returned. Omits the sentences that out already has. */

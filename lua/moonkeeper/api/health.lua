@@ -50,6 +50,7 @@ local RESERVED_FIELDS = {
   "state",
   "tasks",
   "tasks_killed",
+  "unlisted_work",
   "version",
 }
 

@@ -9,6 +9,7 @@ local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local program = require "moonkeeper.work.program"
 local task = require "moonkeeper.api.task"
+local unlisted_work = require "moonkeeper.util.unlisted_work"
 local work_registry = require "moonkeeper.work.registry"
 
 -- The fields of a definition that belong to its policy.
@@ -143,6 +144,7 @@ function Kinds:define(name, definition)
   end
   self.definitions[name] = definition
   self.published:clear()
+  unlisted_work.set("queue " .. self.queue.name, true)
   self.wake:set()
   note_change(self, name)
 end
@@ -288,6 +290,7 @@ local function step(self)
   local is_published = not next(changes) and encode(limits) == encode(self.limits or {})
   if is_published then
     self.published:set()
+    unlisted_work.set("queue " .. self.queue.name, false)
   end
   if is_published and app == self.app then
     task.sleep(COALESCE_MS)

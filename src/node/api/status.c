@@ -224,9 +224,11 @@ static void put_snapshot(struct node *n, struct buffer *out)
     map_end(map);
 }
 
-/* Writes the app list from script_host_apps(). */
+/* Writes whether the deployed apps have yet to start, and then the list of script_host_apps(). */
 static void put_apps(struct node *n, struct buffer *out)
 {
+    write_bool_field(out, "is_starting_apps",
+                     n->scripts != NULL && !script_host_has_started_apps(n->scripts));
     struct slice apps = {0};
     if (n->scripts != NULL) {
         apps = script_host_apps(n->scripts);

@@ -84,7 +84,7 @@ enum app_reload_role {
 
 /* A field that Lua code has added to its app's entry in the node status. The limit includes
  * "singletons" and "drain". */
-enum { APP_STATUS_FIELDS_MAX = 10 };
+enum { APP_STATUS_FIELDS_MAX = 11 };
 struct app_status_field {
     char name[32];      /* empty if this field and all later ones are unused */
     struct slice value; /* MessagePack */
@@ -336,6 +336,7 @@ struct script_host {
     struct script_stats published; /* protected by publish_lock */
     struct slice published_hooks;
     struct slice published_apps;
+    bool has_started_apps; /* belongs to published_apps; see script_host_has_started_apps() */
     struct slice published_metrics;
     struct problems published_problems;
     bool problems_can_change; /* without any event; protected by publish_lock */

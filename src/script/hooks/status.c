@@ -203,6 +203,10 @@ static void publish_apps(struct script_host *host)
         write_app(&out, app);
     }
     publish_buffer_take(host, &out, &host->published_apps);
+    /* The flag follows the list, so that a reader that finds it set also finds the apps. */
+    pthread_mutex_lock(&host->publish_lock);
+    host->has_started_apps = !manager_is_catching_up(host);
+    pthread_mutex_unlock(&host->publish_lock);
 }
 
 /* ---- metrics and problems -------------------------------------------------------------------- */
@@ -314,6 +318,14 @@ struct slice script_host_hooks(const struct script_host *host)
 struct slice script_host_apps(const struct script_host *host)
 {
     return ref_published(host, &host->published_apps);
+}
+
+bool script_host_has_started_apps(struct script_host *host)
+{
+    pthread_mutex_lock(&host->publish_lock);
+    const bool has_started = host->has_started_apps;
+    pthread_mutex_unlock(&host->publish_lock);
+    return has_started;
 }
 
 struct slice script_host_metrics(const struct script_host *host)
