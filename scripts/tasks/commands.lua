@@ -242,7 +242,7 @@ local function suggest_queues(queue, flags)
   end
   local others = {}
   local is_listed = { [queue.name] = true }
-  for _, row in ipairs(Queue.summarize { all = true }) do
+  for _, row in ipairs(Queue.summarize { all = true } or {}) do
     if not row.is_serial and not is_listed[row.queue] then -- The serial kinds are cron jobs.
       is_listed[row.queue] = true
       table.insert(others, row.queue)

@@ -3,6 +3,7 @@
 -- waits; the nodes carry it out.
 local cli = require "moonkeeper.cli"
 local keys = require "moonkeeper.util.control_keys"
+local names = require "moonkeeper.util.names"
 local survey = require "moonkeeper.cli.survey"
 
 local control = {}
@@ -66,7 +67,7 @@ function control.get_state(kind, name)
 end
 
 --- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
---- KIND/NAME. `level` is the value of --read.
+--- KIND/NAME. `level` is described at cli.read_options().
 function control.try_list(kind, level)
   local records = {}
   local prefix = kind and keys.path(kind, "") or keys.PREFIX
@@ -77,7 +78,7 @@ function control.try_list(kind, level)
       "kv",
       "list",
       { prefix = prefix, after = after },
-      { read = level }
+      cli.read_options(level)
     )
     if not page then
       return nil, err
@@ -93,6 +94,13 @@ end
 --- Like try_list(), but exits on failure.
 function control.list(kind, level)
   return cli.check(control.try_list(kind, level))
+end
+
+--- Like try_list(), but never waits, because it reads what the contacted node of a survey.Cluster
+--- has applied. After a failure, it says so and returns nil.
+function control.list_applied(cluster, kind)
+  local subject = "the states that operators have set"
+  return survey.read_state(cluster, subject, control.try_list, kind, cli.APPLIED)
 end
 
 --- Waits until a command has been carried out, by calling check() every poll_ms. As soon as check() returns
@@ -133,20 +141,26 @@ function control.read_node(operand)
   return id
 end
 
---- Exits unless `id` is nil or a member.
----@param operation string Completes the sentence "cannot ... ID".
-function control.require_member(operation, id)
-  if not id then
-    return
-  end
+local function list_member_ids()
   local ids = {}
   for i, member in ipairs(cli.call("status").members) do
-    if member.id == id then
-      return
-    end
     ids[i] = member.id
   end
   table.sort(ids)
+  return ids
+end
+
+--- Exits unless `id` is nil or a member.
+---@param operation string Completes the sentence "cannot ... ID".
+function control.require_member(operation, id)
+  if not id or names.is_one_of(id, list_member_ids()) then
+    return
+  end
+  cli.call("barrier", cli.timeout_ms()) -- The node may not have heard of a new member yet.
+  local ids = list_member_ids()
+  if names.is_one_of(id, ids) then
+    return
+  end
   cli.fail(
     "not_found",
     ("cannot %s %s: it is not a member; the members are %s"):format(

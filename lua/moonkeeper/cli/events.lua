@@ -1,6 +1,7 @@
 -- moonkeeper events: prints the event history.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
+local survey = require "moonkeeper.cli.survey"
 local track_changes = require "moonkeeper.cli.events.changes"
 
 local POLL_MS = 500
@@ -91,7 +92,7 @@ local function run(_, flags)
     cli.fail_with(err)
   end
   local status = cli.request("status", reader.node)
-  if status and status.leader == "" then
+  if status and survey.lacks_leader(status) then
     cli.note(
       ("%s has no leader, so recent events of other nodes may be missing"):format(reader.node)
     )

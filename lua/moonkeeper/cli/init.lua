@@ -16,6 +16,7 @@ local cli = setmetatable({}, { __index = core })
 
 cli.TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03-29 02:30"'
 cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
+cli.APPLIED = {} -- a read level; see read_options()
 
 -- ---- output and errors ---------------------------------------------------------------------------
 
@@ -51,6 +52,16 @@ end
 function cli.note(message)
   io.stdout:flush()
   io.stderr:write(core.escape(message, IS_MULTILINE), "\n")
+end
+
+local is_noted = {} -- by message
+
+-- Like note(), but prints each message only once, for a command that polls.
+function cli.note_once(message)
+  if not is_noted[message] then
+    is_noted[message] = true
+    cli.note(message)
+  end
 end
 
 -- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format
@@ -227,6 +238,16 @@ function cli.request_machine(method, machine, name, args, options)
     options.idempotency_key = options.idempotency_key or cli.request_id()
   end
   return cli.request(method, machine, name, args, options)
+end
+
+-- Returns the options of a query. `level` is nil, the value of --read, or cli.APPLIED. That level
+-- reads whatever the node has applied, whereas a local read waits until a restarted node has caught
+-- up with a leader. A command that uses it must say if the result may be out of date (survey.lua).
+function cli.read_options(level)
+  if level == cli.APPLIED then
+    return { read = "local", index = 1 }
+  end
+  return { read = level }
 end
 
 -- Like request_machine, but exits on failure.

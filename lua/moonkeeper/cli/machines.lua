@@ -2,13 +2,23 @@
 local cli = require "moonkeeper.cli"
 local dump = require "moonkeeper.cli.machines.dump"
 local machines = require "moonkeeper.cli.apps.machines"
+local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS = 100
 
 local function list()
-  cli.print_list(cli.call "machines", "MACHINE|>VERSION|SOURCE HASH|STATE", function(machine)
-    return { machine.name, machine.version, machine.hash, machine.state or "ready" }
-  end)
+  -- The method has no timeout of its own, and would wait until a restarted node has a leader.
+  local status = cli.request "status"
+  if status and survey.is_starting(status) then
+    cli.call("barrier", cli.timeout_ms())
+  end
+  cli.print_list(
+    survey.call_local "machines",
+    "MACHINE|>VERSION|SOURCE HASH|STATE",
+    function(machine)
+      return { machine.name, machine.version, machine.hash, machine.state or "ready" }
+    end
+  )
 end
 
 -- Waits until a state machine has left the given state or no longer exists. Exits if its migration fails.

@@ -5,6 +5,7 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local Handover = require "moonkeeper.cli.members.handover"
+local survey = require "moonkeeper.cli.survey"
 local token = require "moonkeeper.cli.token"
 local user_list = require "moonkeeper.cli.user_list"
 
@@ -42,7 +43,7 @@ local function print_members(members)
 end
 
 local function list()
-  print_members(cli.call "members")
+  print_members(survey.call_local "members")
 end
 
 -- Returns an empty table if there is no such member.
@@ -136,7 +137,7 @@ local function describe_client_update(id)
     .. "compromised, run moonkeeper users rotate NAME --grace 0 for each user now"
   ):format(id)
   local names = {}
-  for i, user in ipairs(user_list.fetch "local" or {}) do
+  for i, user in ipairs(user_list.fetch(cli.APPLIED) or {}) do
     names[i] = user.name
   end
   if #names == 0 then
@@ -172,7 +173,7 @@ end
 
 local function remove(id, _, flags)
   -- The read is local and may fail, so that it never keeps an operator from repairing a cluster.
-  local records = control.try_list("node", "local") or {}
+  local records = control.try_list("node", cli.APPLIED) or {}
   if is_last_server(id, records) then
     cli.fail(
       "rejected",

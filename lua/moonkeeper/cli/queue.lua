@@ -282,21 +282,21 @@ function Queue:wait(id)
 end
 
 --- Returns the rows of the query "summary", which covers the kinds of all queues. The read is local, so that
---- it works without a quorum. If a request fails, the result has only the rows that were read before.
+--- it works without a quorum. Returns nil and an error on failure.
 ---@param opts { all: boolean? }? `all` includes the kinds that have nothing to report.
 function Queue.summarize(opts)
   local rows = mk.array {}
   local after
   repeat
-    local page = cli.request_machine(
+    local page, err = cli.request_machine(
       "query",
       MACHINE,
       "summary",
       { after = after, all = opts and opts.all },
-      { read = "local" }
+      cli.read_options(cli.APPLIED)
     )
     if not page then
-      break
+      return nil, err
     end
     page = cli.decode(page)
     table.move(page.kinds, 1, #page.kinds, #rows + 1, rows)

@@ -1,5 +1,6 @@
 -- moonkeeper quota: shows and changes the replicated state quota (src/node/requests/quota.h).
 local cli = require "moonkeeper.cli"
+local survey = require "moonkeeper.cli.survey"
 
 local UNITS = {
   [""] = 1,
@@ -44,7 +45,7 @@ end
 
 -- Prints the quota and the node's warnings about it. `former_bytes` is the limit before a change, or nil.
 local function report(former_bytes)
-  local status = cli.call "status"
+  local status = survey.call_local "status"
   local quota = cli.decode(status.state.quota)
   if former_bytes then
     quota.changed = former_bytes ~= quota.limit_bytes

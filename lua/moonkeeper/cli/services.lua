@@ -8,7 +8,6 @@
 -- response to `unmanage`, and confirms `manage` by deleting it.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
-local survey = require "moonkeeper.cli.survey"
 local View = require "moonkeeper.cli.singleton_view"
 
 local POLL_MS = 100
@@ -115,9 +114,8 @@ end
 
 -- Carries out the verb "manage" or "unmanage".
 local function run_order(verb, name, flags)
-  -- This linearizable read also brings the node up to date for the local reads of view:collect().
+  local cluster = View.survey_for_order(verb .. " " .. name)
   local ordered_state = control.get_state("service", name)
-  local cluster = survey.collect()
   local pin = control.get("service-pin", name)
   local services = view:collect(cluster, flags)
   local is_unmanaged = ordered_state == "unmanaged" or pin ~= nil
@@ -136,7 +134,7 @@ local function run_order(verb, name, flags)
     manage(name, NO_PIN, cluster)
     return view:report(verb, { { name = name, state = "removed" } }, HAS_CHANGED)
   end
-  service = view:find(verb, services, name) -- Exits in all other cases without a service.
+  service = view:find(cluster, verb, services, name) -- Exits in all other cases without a service.
   local goal, changed
   if verb == "unmanage" then
     unmanage(service, is_unmanaged)

@@ -139,10 +139,37 @@ local function find_state(entry, is_stopped, pin)
   return is_stopped and "stopped" or "not running"
 end
 
+--- Returns the survey.Cluster for a command that acts on singletons. Exits if it cannot show them.
+---@param operation string Completes the sentence "cannot ...".
+function View.survey_for_order(operation)
+  local deadline_ms = cli.now_ms() + cli.timeout_ms()
+  -- This read waits for a leader, and brings the node up to date for the local reads that follow.
+  control.list "singleton"
+  local cluster = survey.collect_settled(deadline_ms)
+  survey.require_apps(cluster, operation)
+  return cluster
+end
+
+--- Reports that a survey lacks a singleton, and exits. `nearest` is an optional similar name.
+function View:fail_unknown(cluster, verb, name, nearest)
+  local operation = verb .. " " .. name
+  survey.require_apps(cluster, operation)
+  local cause = "there is no such " .. self.noun
+  if survey.note_gaps(cluster) then
+    cause = "the nodes that have answered do not know this " .. self.noun
+  end
+  local suggestion = nearest and ("; did you mean %s?"):format(nearest) or ""
+  cli.fail(
+    "not_found",
+    ("cannot %s: %s%s"):format(operation, cause, suggestion),
+    ("To see the %ss, run moonkeeper %ss list"):format(self.noun, self.noun)
+  )
+end
+
 -- Returns the user who has stopped each singleton, by the singleton's full name.
-local function fetch_stops()
+local function find_stops(orders)
   local stops = {}
-  for key, record in pairs(control.try_list("singleton", "local") or {}) do
+  for key, record in pairs(orders) do
     local name = key:match "^(.*)/order$"
     if name and record.state == "stopped" then
       stops[name] = tostring(record.user)
@@ -157,8 +184,9 @@ end
 function View:collect(cluster, flags)
   local prefix = self:full_name(flags, "")
   local entries = View.merge(cluster.statuses)
-  local pins = control.try_list("service-pin", "local") or {}
-  local stops = fetch_stops()
+  local orders = control.list_applied(cluster, "singleton")
+  local pins = orders and control.list_applied(cluster, "service-pin") or {}
+  local stops = find_stops(orders or {})
   -- An order to stop outlasts the removal of a singleton, and is listed so that it remains revocable.
   for name in pairs(stops) do
     if not cli.find_named(entries, name) then
@@ -168,10 +196,14 @@ function View:collect(cluster, flags)
   local items = mk.array {}
   for _, entry in ipairs(entries) do
     local pin = pins[entry.name:match "^service/(.*)"]
+    local is_stopped = stops[entry.name]
+    if not orders then
+      is_stopped = entry.is_stopped -- The nodes report a stop too, but a little later.
+    end
     if entry.name:sub(1, #prefix) == prefix then
       items[#items + 1] = {
         name = entry.name:sub(#prefix + 1),
-        state = find_state(entry, stops[entry.name], pin),
+        state = find_state(entry, is_stopped, pin),
         node = pin and tostring(pin.node) or entry.holder,
         pid = entry.pid,
         token = entry.token,
@@ -189,24 +221,21 @@ function View:collect(cluster, flags)
 end
 
 --- Returns the item with a name. Exits if there is none.
-function View:find(verb, items, name)
+function View:find(cluster, verb, items, name)
   local item, nearest = cli.find_named(items, name)
-  if item then
-    return item
+  if not item then
+    self:fail_unknown(cluster, verb, name, nearest)
   end
-  local suggestion = nearest and ("; did you mean %s?"):format(nearest) or ""
-  cli.fail(
-    "not_found",
-    ("cannot %s %s: there is no such %s%s"):format(verb, name, self.noun, suggestion),
-    ("To see the %ss, run moonkeeper %ss list"):format(self.noun, self.noun)
-  )
+  return item
 end
 
 ---@param self singleton_view.View
 local function list(self, name, flags)
-  local items = self:collect(survey.collect(), flags)
+  local cluster = survey.collect_settled()
+  survey.note_gaps(cluster)
+  local items = self:collect(cluster, flags)
   if name then
-    items = mk.array { self:find("list", items, name) }
+    items = mk.array { self:find(cluster, "list", items, name) }
   end
   cli.print_list(items, self.noun:upper() .. "|STATE|NODE|>PID|LAST FAILURE", function(item)
     local by = item.stopped_by and (" (by %s)"):format(item.stopped_by) or ""
@@ -407,12 +436,14 @@ local function run_order(self, verb, name, flags)
       ("%ss %s needs either the name of a %s or --all"):format(self.noun, verb, self.noun)
     )
   end
-  control.list "singleton" -- This read brings the node up to date for the local reads that follow.
-  local items = self:collect(survey.collect(), flags)
+  local cluster = View.survey_for_order(verb .. " " .. (name or ("the %ss"):format(self.noun)))
+  local items = self:collect(cluster, flags)
   local goals = {}
   local changed = false
   if name then
-    items = { self:find(verb, items, name) }
+    items = { self:find(cluster, verb, items, name) }
+  else
+    survey.note_gaps(cluster)
   end
   for _, item in ipairs(items) do
     -- A refusal protects the decision of another operator. It is an error for a named singleton, whereas

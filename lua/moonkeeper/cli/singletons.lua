@@ -19,6 +19,8 @@ local RESTART_TIMEOUT <const> = true
 local CAN_TAKE = { standby = true, failing = true } -- states in which a candidate can be a target
 local IS_CHANGING = { starting = true, stopping = true }
 
+local view = View.new "singleton"
+
 local singletons = {
   synopsis = "singletons list|stop|start|restart|move|rebalance|reset ...",
   about = "Manage the singletons of all apps, including workers, services and virtual IP addresses.",
@@ -67,7 +69,9 @@ function singletons.print_list(entries)
 end
 
 local function list()
-  singletons.print_list(View.merge(survey.collect().statuses))
+  local cluster = survey.collect_settled()
+  survey.note_gaps(cluster)
+  singletons.print_list(View.merge(cluster.statuses))
 end
 
 -- ---- moving --------------------------------------------------------------------------------------
@@ -208,19 +212,12 @@ local function wait_for_undrain(entry, target)
 end
 
 local function require_entry(verb, name)
-  local entry, nearest = find(survey.collect(), name)
-  if entry then
-    return entry
+  local cluster = View.survey_for_order(verb .. " " .. name)
+  local entry, nearest = find(cluster, name)
+  if not entry then
+    view:fail_unknown(cluster, verb, name, nearest)
   end
-  cli.fail(
-    "not_found",
-    ("cannot %s %s: there is no such singleton%s"):format(
-      verb,
-      name,
-      nearest and ("; did you mean %s?"):format(nearest) or ""
-    ),
-    "To see the singletons, run moonkeeper singletons list"
-  )
+  return entry
 end
 
 -- Returns the entry. Exits if there is a target, and another node holds the singleton.
@@ -328,6 +325,7 @@ local function choose_move(is_moved, wait_ms)
 end
 
 local function rebalance()
+  survey.note_gaps(View.survey_for_order "rebalance the singletons")
   local moves = mk.array {}
   local is_moved = {}
   local wait_ms = READY_MS
@@ -366,7 +364,9 @@ local function reset(args, flags)
   if args[1] then
     entries = { require_entry("reset", args[1]) }
   else
-    entries = View.merge(survey.collect().statuses)
+    local cluster = View.survey_for_order "reset the singletons"
+    survey.note_gaps(cluster)
+    entries = View.merge(cluster.statuses)
   end
   local done = mk.array {}
   for i, entry in ipairs(entries) do
@@ -391,7 +391,7 @@ singletons[#singletons + 1] = {
   run = list,
   about = "List each singleton with its holder, its fencing token and the states of the other candidates.",
 }
-View.new("singleton"):add_orders(singletons)
+view:add_orders(singletons)
 singletons[#singletons + 1] = {
   name = "move",
   arguments = "NAME [NODE]",

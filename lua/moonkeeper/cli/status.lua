@@ -50,7 +50,7 @@ end
 -- different times. If there is a leader and all members reply, such problems are about to end, so the survey
 -- is repeated for a short time until they have.
 local function collect_settled()
-  local cluster = survey.collect()
+  local cluster = survey.collect_settled()
   for _ = 1, SETTLE_ATTEMPTS do
     local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
     local is_settling = is_complete and has_problem(cluster, is_transient)
@@ -61,6 +61,11 @@ local function collect_settled()
     cluster = survey.collect()
   end
   return cluster
+end
+
+-- Returns the cron jobs and task kinds.
+local function fetch_kinds(cluster)
+  return survey.read_state(cluster, "the jobs and tasks", Queue.summarize) or {}
 end
 
 local function find_peer(status, id)
@@ -192,7 +197,11 @@ end
 local function fetch_leader_hooks(cluster)
   for _, node in ipairs(cluster.nodes) do
     if cluster.leader and node.status == cluster.leader then
-      return survey.ask(node, "hooks") or {}
+      local hooks = survey.ask(node, "hooks")
+      if not hooks then
+        cli.note(("cannot read the leader-only work: %s does not answer"):format(node.id))
+      end
+      return hooks or {}
     end
   end
   return {}
@@ -258,9 +267,9 @@ function printers.table(cluster)
   end
   print_leader_work(cluster)
   print_singletons(cluster.statuses)
-  local kinds = Queue.summarize()
+  local kinds = fetch_kinds(cluster)
   print_task_kinds(list_task_kinds(kinds))
-  operator_states.print(kinds)
+  operator_states.print(cluster, kinds)
   cli.printf(
     "\ncluster %s: %d of %d nodes reachable, quorum is %d%s",
     contacted.cluster,
@@ -278,10 +287,11 @@ end
 
 function printers.json(cluster)
   local nodes = {}
-  local kinds = Queue.summarize()
+  local kinds = fetch_kinds(cluster)
   for i, node in ipairs(cluster.nodes) do
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
     if node.is_relayed then
+      nodes[i] = cli.decode(node.status) -- A view is read-only.
       nodes[i].relayed_by = cluster.contacted.id
     end
   end
@@ -291,7 +301,7 @@ function printers.json(cluster)
     leader = leader,
     leader_work = list_leader_work(cluster),
     nodes = nodes,
-    operator_states = operator_states.list(kinds),
+    operator_states = operator_states.list(cluster, kinds),
     task_kinds = list_task_kinds(kinds),
   }
 end
@@ -305,6 +315,10 @@ end
 local function run()
   local cluster = collect_settled()
   printers[cli.output](cluster)
+  -- The output and the exit code show the other gaps.
+  if survey.is_settling(cluster) then
+    cli.note "the nodes are still starting their apps, so work may be missing"
+  end
   if not cluster.leader then
     cli.exit(cli.EXIT_NO_LEADER)
   end

@@ -14,7 +14,7 @@ function user_list.fetch(level)
       user_list.MACHINE,
       "list",
       { after = after },
-      { read = level }
+      cli.read_options(level)
     )
     if err and err.code == "not_found" then
       break -- Without the state machine there are no users.

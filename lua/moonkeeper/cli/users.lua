@@ -3,6 +3,7 @@
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local names = require "moonkeeper.util.names"
+local survey = require "moonkeeper.cli.survey"
 local token = require "moonkeeper.cli.token"
 local user_list = require "moonkeeper.cli.user_list"
 
@@ -265,7 +266,7 @@ end
 -- Prints the caller's token with the current nodes. A local administrator has no token, and gets a command
 -- with which a user can reach those nodes and refresh a token.
 local function refresh()
-  local members = cli.call "members"
+  local members = survey.call_local "members"
   local secret = cli.own_secret()
   local text = secret and token.format(secret, members)
   local addresses, keys = token.nodes(members)

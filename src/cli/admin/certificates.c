@@ -24,7 +24,9 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
         return err_format(errmsg, ERR_NOT_FOUND, "%s has no key because it does not use TLS",
                           view_text(member, "id", id, sizeof id));
     }
-    view_text(member, "client", endpoint, sizeof endpoint);
+    if (*view_text(member, "client", endpoint, sizeof endpoint) == 0) {
+        return err_format(errmsg, ERR_UNREACHABLE, "client address not known yet");
+    }
     enum err e = address_parse(endpoint, 0, &address, errmsg);
     if (e != ERR_OK) {
         goto done;
@@ -70,7 +72,11 @@ int certificates_fetch(const struct cli *cli, struct bytes members, struct buffe
         if (e == ERR_OK) {
             continue;
         }
-        int code = cli_fail(cli, e, errmsg.text, e == ERR_NOT_FOUND ? NULL : hint);
+        char id[MEMBER_NAME_MAX + 1];
+        struct cli member_cli = *cli;
+        member_cli.node = view_text(member, "id", id, sizeof id);
+        int code = e == ERR_NOT_FOUND ? cli_fail(cli, e, errmsg.text, NULL)
+                                      : cli_fail(&member_cli, e, errmsg.text, hint);
         if (exit_code == EXIT_OK) {
             exit_code = code;
         }

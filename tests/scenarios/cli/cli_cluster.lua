@@ -140,8 +140,16 @@ n1, n3: unreachable from here, but reached through n2
       ),
     }
     cli:run("status", "status --output=simple")
-    cli.replies =
-      { status = { id = "n4", cluster = "c", role = "learner", members = {}, problems = {} } }
+    cli.replies = {
+      status = {
+        id = "n4",
+        cluster = "c",
+        role = "learner",
+        members = {},
+        problems = {},
+        apps = {},
+      },
+    }
     cli:run "status --output=json"
     cli.replies = {}
     cli:run "status"
@@ -182,8 +190,8 @@ n2 follower
 n3 unreachable
 exit 3
 $ status --output=json
-print: {cluster=c leader=null leader_work={} nodes={{cluster=c id=n4 members={} problems={} role=learner}}
-    operator_states={} task_kinds={}}
+print: {cluster=c leader=null leader_work={} nodes={{apps={} cluster=c id=n4 members={} problems={}
+    role=learner}} operator_states={} task_kinds={}}
 exit 3
 $ status
 error (unreachable): no reply to status
@@ -197,6 +205,7 @@ exit 1
       local cli = fake_cli.new {
         status = status "n1",
         ["status n2"] = status("n2", { role = "leader", term = 3 }),
+        ["hooks n2"] = {},
         ["status n3"] = sequence(
           status("n3", { problems = { problem("no_leader", "critical") } }),
           status "n3"
@@ -576,19 +585,21 @@ t.it("hooks lists hooks or explains why there are none", function()
       dropped = 0,
     }
   end
+  local alone = { { id = "n1", client = "n1" } }
   local cli = fake_cli.new {
-    members = { member "n1" },
-    hooks = { hook("commit", "on", 0), hook("while_leader", "off", 1) },
-    status = status("n1", { problems = { problem("slow", "warning") } }),
+    hooks = {},
+    ["hooks n1"] = { hook("commit", "on", 0), hook("while_leader", "off", 1) },
+    status = status("n1", { members = alone, problems = { problem("slow", "warning") } }),
   }
   cli.core.color = true
   cli:run "apps hooks"
-  cli.replies.hooks, cli.replies.status = {}, status("n1", { apps = { {} } })
+  cli.replies["hooks n1"] = {}
+  cli.replies.status = status("n1", { members = alone, apps = { {} } })
   cli:run("apps hooks", "apps hooks --output=json")
-  cli.replies.status = status "n1"
+  cli.replies.status = status("n1", { members = alone })
   cli:run "apps hooks"
-  cli.replies.members[2], cli.replies.status =
-    member "n2", sequence(status "n1", status "n2", failure "timeout")
+  alone[2] = { id = "n2", client = "n2" }
+  cli.replies["status n2"], cli.replies["hooks n2"] = status "n2", sequence({}, failure "timeout")
   cli:run("apps hooks", "apps hooks")
   cli:expect [[
 $ apps hooks
@@ -612,8 +623,7 @@ n1, n2 run no apps. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
 $ apps hooks
-error (timeout): timeout
-error (timeout): timeout
+error (unreachable): cannot read the hooks of n2
 exit 1
 ]]
 end)

@@ -423,6 +423,7 @@ $ tasks submit mail --labels=ssd --nodes=n1,n2
 > propose mk.jobs submit {kind=mail labels={ssd} nodes={n1 n2} queue=tasks} {id=ID timeout_ms=5000}
 2a
 $ tasks submit mail --nodes=n1,n4
+> barrier 5000
 error (not_found): cannot restrict the task to n4: it is not a member; the members are n1, n2, n3
 exit 1
 $ tasks submit mail --nodes=,

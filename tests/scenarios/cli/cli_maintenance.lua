@@ -42,8 +42,8 @@ local function new_cli()
     end,
     ["kv list"] = function()
       local items = {}
-      for _, item in pairs(records) do
-        items[#items + 1] = item
+      for key, item in pairs(records) do
+        items[#items + 1] = { key = key, value = item.value }
       end
       return { items = items }
     end,
@@ -143,9 +143,11 @@ t.it("drain explains what it is waiting for at the deadline", function()
   cli:run("drain n1 --deadline=0", "drain n1")
   cli:expect [[
 $ drain n4
+> barrier 5000
 error (not_found): cannot drain n4: it is not a member; the members are n1, n2, n3
 exit 1
 $ undrain n4
+> barrier 5000
 error (not_found): cannot undrain n4: it is not a member; the members are n1, n2, n3
 exit 1
 $ drain n1 --deadline=soon
@@ -240,6 +242,7 @@ usage: invalid label "a,b": must be at most 128 letters, digits and the characte
     letter or digit
 exit 2
 $ labels add n7 a
+> barrier 5000
 error (not_found): cannot label n7: it is not a member; the members are n1, n2, n3
 exit 1
 ]]

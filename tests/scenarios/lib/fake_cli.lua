@@ -21,12 +21,24 @@ function fake_cli.sequence(...)
   return setmetatable({ ... }, Sequence)
 end
 
+-- The replies of a healthy cluster without work, for the requests that a test does not mention.
+local DEFAULT_REPLIES = {
+  ["health endpoint"] = { has_leader = true },
+  ["hooks n1"] = {},
+  ["kv list"] = { items = {} },
+  ["mk.jobs summary"] = { kinds = {} },
+  barrier = 9,
+}
+
 local function copy(value)
   return mk.msgpack.decode(mk.msgpack.encode(value))
 end
 
 local function answer(session, key, ...)
   local reply = session.replies[key]
+  if reply == nil then
+    reply = DEFAULT_REPLIES[key]
+  end
   if getmetatable(reply) == Sequence then
     reply = #reply > 1 and table.remove(reply, 1) or reply[1]
   end

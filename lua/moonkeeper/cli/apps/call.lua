@@ -87,8 +87,11 @@ local function print_result(result, command)
 end
 
 local function print_commands(app, commands)
-  if #commands == 0 and cli.output == "table" then
-    return cli.printf("%s has no commands", app)
+  if #commands == 0 then
+    cli.note(app .. " has no commands for which you have the permission")
+    if cli.output == "table" then
+      return
+    end
   end
   cli.print_list(commands, "COMMAND|ARGUMENTS|PERMISSION|DESCRIPTION", function(command)
     return {
@@ -155,11 +158,13 @@ return function(args, flags)
     return call_all(app, name, arguments)
   end
   if not name then
-    local listing =
-      cli.check(inspect.request_app("app_read", flags.node, app, NO_COMMAND, NO_ARGUMENTS))
+    local listing = inspect.check_app_reply(
+      app,
+      inspect.request_app("app_read", flags.node, app, NO_COMMAND, NO_ARGUMENTS)
+    )
     return print_commands(app, listing.commands)
   end
-  local outcome = cli.check(call(flags.node, app, name, arguments))
+  local outcome = inspect.check_app_reply(app, call(flags.node, app, name, arguments))
   if cli.output == "json" then
     return cli.print(outcome.reply.result)
   end

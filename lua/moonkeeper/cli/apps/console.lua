@@ -24,7 +24,7 @@ local function evaluate(id, app, source)
   if err.reply then -- The code may have printed something before it failed.
     print_reply(err.reply)
   end
-  return cli.report(err)
+  return inspect.report_app_error(app, err)
 end
 
 -- Returns true if the source compiles neither as an expression nor as a statement, but more input could help.
@@ -63,7 +63,8 @@ return function(args, flags)
     cli.exit(evaluate(flags.node, app, cli.read_argument(args[2])))
   end
   -- Evaluating an empty source finds the node. The session stays there, even if the leader changes.
-  local id = cli.check(inspect.request_app("app_console", flags.node, app, "")).node
+  local id =
+    inspect.check_app_reply(app, inspect.request_app("app_console", flags.node, app, "")).node
   local exit_code = 0
   if cli.is_interactive then
     cli.note(GREETING:format(app, id))

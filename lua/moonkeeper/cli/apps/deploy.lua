@@ -153,7 +153,8 @@ end
 
 -- Returns the app's history, which is empty if the app has been removed. Exits if it cannot be read.
 local function fetch_history(name)
-  local history, err = versions.request("query", "history", { name = name })
+  -- The version may crash the nodes, so even a short --timeout must not end the wait for its fate.
+  local history, err = versions.request("query", "history", { name = name }, versions.OUTAGE_MS)
   if err and err.code ~= "not_found" then
     cli.fail(
       "timeout",

@@ -3,6 +3,7 @@ local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 local problems = require "moonkeeper.cli.problems"
+local survey = require "moonkeeper.cli.survey"
 
 local NO_SCRIPTS = [[
 %s %s no apps. Deploy one to all nodes:
@@ -45,20 +46,32 @@ end
 
 local function list()
   if cli.output ~= "table" then
+    local status = cli.call "status"
+    if status.deployed_apps and survey.is_starting(status) then
+      cli.note(status.id .. " has not started the deployed apps yet")
+    end
     return cli.print(cli.call "hooks")
   end
   local rows = {}
   local statuses = {}
-  -- Within the function, requests go to the member `id`.
-  local exit_code = cli.each_member(function(id)
-    for _, hook in ipairs(cli.call "hooks") do
-      rows[#rows + 1] = to_row(id, hook)
+  local exit_code = 0
+  local cluster = survey.collect_settled()
+  local has_gaps = survey.note_gaps(cluster)
+  for _, node in ipairs(cluster.nodes) do
+    local hooks = node.status and survey.ask(node, "hooks")
+    if hooks then
+      for _, hook in ipairs(hooks) do
+        rows[#rows + 1] = to_row(node.id, hook)
+      end
+      statuses[#statuses + 1] = node.status
+    else
+      has_gaps = true
+      exit_code = cli.print_error("unreachable", "cannot read the hooks of " .. node.id)
     end
-    statuses[#statuses + 1] = cli.call "status"
-  end)
+  end
   if #rows > 0 then
     cli.table("NODE|APP|EVENT|HOOK|STATE|>CALLS|>ERRORS|>LAG|>P99 MS|>DROPPED", rows)
-  elseif #statuses > 0 then
+  elseif not has_gaps then
     print_empty_hint(statuses)
   end
   problems.print(statuses)
@@ -100,7 +113,7 @@ local function skip(args, flags)
     end
   end
   if unknown_count == #ids then
-    inspect.fail_unknown_app(app)
+    inspect.fail_unknown_app(app, flags)
   end
   confirm_skip(app, index, flags.hook, changed_ids)
   if exit_code ~= 0 then

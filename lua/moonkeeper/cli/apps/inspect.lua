@@ -3,6 +3,7 @@
 --
 -- `flags` are the command's flags, of which only --node matters here, so {} selects all members.
 local cli = require "moonkeeper.cli"
+local survey = require "moonkeeper.cli.survey"
 
 local inspect = {}
 
@@ -50,10 +51,21 @@ function inspect.report(id, err, action)
   return cli.EXIT_ERROR
 end
 
-function inspect.fail_unknown_app(name)
+-- Exits if the nodes have yet to start their apps, because they would deny that any app exists.
+local function require_started_apps(name)
+  local cluster = survey.try_collect() -- The user may lack the permission for it.
+  if cluster then
+    survey.require_apps(cluster, "find " .. name)
+  end
+end
+
+-- Reports that none of the members that --node selects runs an app, and exits.
+function inspect.fail_unknown_app(name, flags)
+  require_started_apps(name)
+  local subject = flags.node and flags.node .. " runs no" or "no node runs an"
   cli.fail(
     "not_found",
-    ('no node runs an app named "%s"'):format(name),
+    ('%s app named "%s"'):format(subject, name),
     "To see the apps, run moonkeeper apps list"
   )
 end
@@ -70,6 +82,22 @@ function inspect.request_app(method, ...)
   reply = cli.decode(reply)
   if reply.error then
     return nil, { code = "rejected", message = reply.error, method = method, reply = reply }
+  end
+  return reply
+end
+
+-- Like cli.report(), for an error of request_app().
+function inspect.report_app_error(name, err)
+  if err.code == "not_found" then
+    require_started_apps(name)
+  end
+  return cli.report(err)
+end
+
+-- Like cli.check(), for the results of request_app().
+function inspect.check_app_reply(name, reply, err)
+  if err then
+    cli.exit(inspect.report_app_error(name, err))
   end
   return reply
 end
@@ -95,13 +123,13 @@ function inspect.list_hosts(name, flags)
   end
   table.move(leaders, 1, #leaders, #ids + 1, ids)
   if #ids == 0 then
-    inspect.fail_unknown_app(name)
+    inspect.fail_unknown_app(name, flags)
   end
   return ids, grace_ms
 end
 
 -- Exits if every one of the members answers that it does not run the app.
-function inspect.check_app(members, name)
+function inspect.check_app(members, name, flags)
   for _, id in ipairs(members) do
     -- Only the error matters, so the listing starts after the last possible task.
     local _, err = inspect.request(id, "app_tasks", name, math.maxinteger)
@@ -109,7 +137,7 @@ function inspect.check_app(members, name)
       return
     end
   end
-  inspect.fail_unknown_app(name)
+  inspect.fail_unknown_app(name, flags)
 end
 
 return inspect

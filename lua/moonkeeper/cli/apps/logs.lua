@@ -140,7 +140,7 @@ return function(args, flags)
   local lines = poll(reader)
   -- An empty log may mean that the name is misspelled. With --follow, the app may be yet to start.
   if reader.app and #lines == 0 and not flags.follow then
-    inspect.check_app(reader.members, reader.app)
+    inspect.check_app(reader.members, reader.app, flags)
   end
   print_merged(lines, reader.tail)
   while flags.follow do

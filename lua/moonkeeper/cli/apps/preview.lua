@@ -245,7 +245,9 @@ function preview.list_added_and_removed(deployment, findings)
   end
   local history, err =
     cli.request_machine("query", "mk.apps", "history", { name = deployment.name })
-  if err and err.code ~= "not_found" then
+  if err and err.code == "not_leader" then
+    cli.fail_with(err) -- The deployment itself would fail too.
+  elseif err and err.code ~= "not_found" then
     return
   end
   local current = history and history.current

@@ -4,8 +4,11 @@
 -- node's configuration file, and a deployed app from the replicated state.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
+local survey = require "moonkeeper.cli.survey"
 
 local TIMEOUT_MIN_MS = 30000 -- Reloading a slow script can take several seconds.
+
+local requested_timeout_ms -- the value of --timeout
 
 local function is_running(app)
   return (app.generation or 0) > 0
@@ -41,7 +44,14 @@ local function request_reload(flags)
   if not before then
     return reply, count_err
   end
-  local deployed, err = cli.request("app_reloads", before.reloads, cli.timeout_ms())
+  -- The longer timeout is meant for slow scripts, and not for a node that waits for a leader.
+  local status = cli.request "status"
+  local is_starting = status and survey.is_starting(status)
+  local timeout_ms = is_starting and requested_timeout_ms or cli.timeout_ms()
+  local deployed, err = cli.request("app_reloads", before.reloads, timeout_ms)
+  if err and is_starting and survey.lacks_leader(status) then
+    err.code = "not_leader"
+  end
   if deployed then
     for _, app in ipairs(cli.decode(deployed.apps) or {}) do
       table.insert(reply.apps, app)
@@ -101,7 +111,8 @@ local function reload_all(flags, report)
 end
 
 local function run(_, flags)
-  local timeout_ms = math.max(cli.timeout_ms(), TIMEOUT_MIN_MS)
+  requested_timeout_ms = cli.timeout_ms()
+  local timeout_ms = math.max(requested_timeout_ms, TIMEOUT_MIN_MS)
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
   local report = { nodes = mk.array {}, changed = false }
   if flags.all then

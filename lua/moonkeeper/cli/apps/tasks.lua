@@ -125,7 +125,7 @@ return function(args, flags)
     end
   end
   if name and not is_known and exit_code == 0 then
-    inspect.fail_unknown_app(name)
+    inspect.fail_unknown_app(name, flags)
   end
   if not flags.all then
     tasks = without_internal(tasks)

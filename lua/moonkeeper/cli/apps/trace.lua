@@ -422,7 +422,7 @@ local function run(args, flags)
     actions = poll(reader, limit or LINES)
   end
   if #actions == 0 and not flags.follow then
-    inspect.check_app(reader.members, reader.app)
+    inspect.check_app(reader.members, reader.app, flags)
     add_note(reader, "no recorded action matches")
   end
   if flags.report then

@@ -23,12 +23,16 @@ local OUTAGE_ERRORS = {
 }
 local STYLES = { current = "good", accepted = "plain", trial = "warn", failed = "bad" }
 
-local versions = {}
+local versions = { OUTAGE_MS = OUTAGE_MS }
 
 --- Sends a request to the mk.apps state machine and retries the request while the cluster is unavailable.
 --- Returns the result as ordinary tables, or nil and an error.
-function versions.request(method, command, args)
-  local deadline_ms = cli.now_ms() + OUTAGE_MS
+---@param outage_ms integer? Time limit. Default: an explicit --timeout, or else OUTAGE_MS.
+function versions.request(method, command, args, outage_ms)
+  if not outage_ms then
+    outage_ms = cli.has_timeout() and cli.timeout_ms() or OUTAGE_MS
+  end
+  local deadline_ms = cli.now_ms() + outage_ms
   local options = {}
   local has_warned = false
   while true do -- All attempts share the request ID in `options`.
@@ -36,11 +40,11 @@ function versions.request(method, command, args)
     if not err then
       return cli.decode(result)
     end
-    if not OUTAGE_ERRORS[err.code] or cli.now_ms() >= deadline_ms then
+    if not OUTAGE_ERRORS[err.code] or cli.now_ms() + RETRY_MS >= deadline_ms then
       return nil, err
     end
     if not has_warned then
-      cli.note("  the cluster is unavailable; retrying for up to a minute")
+      cli.note(("  the cluster is unavailable; retrying for up to %g s"):format(outage_ms / 1000))
     end
     has_warned = true
     cli.sleep(RETRY_MS)

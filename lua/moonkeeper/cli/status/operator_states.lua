@@ -53,10 +53,10 @@ local function describe_pause(kind)
 end
 
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
--- a quorum. The list is empty for a user who may not read the records.
-function operator_states.list(kinds)
+-- a quorum.
+function operator_states.list(cluster, kinds)
   local states = mk.array {}
-  local records = control.try_list(ALL_RECORDS, "local") or {}
+  local records = control.list_applied(cluster, ALL_RECORDS) or {}
   for i, kind in ipairs(kinds) do
     if kind.pause then
       records[i] = describe_pause(kind) -- An integer key cannot collide with the name of a record.
@@ -79,8 +79,8 @@ function operator_states.list(kinds)
   return states
 end
 
-function operator_states.print(kinds)
-  local states = operator_states.list(kinds)
+function operator_states.print(cluster, kinds)
+  local states = operator_states.list(cluster, kinds)
   if #states == 0 then
     return
   end
