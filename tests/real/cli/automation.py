@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Checks the rules of conf/guide/automation.md for every declared subcommand."""
+"""Checks the rules of conf/guide/automation.md for every declared subcommand.
+
+cluster_states.py checks them during failures."""
 import concurrent.futures
 import contextlib
 import json
 import os
 import pathlib
-import re
 import shlex
 import subprocess
 import sys
@@ -15,9 +16,11 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import Cluster, free_port_base, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
-
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lint"))
-from released_names import list_current_json_fields  # noqa: E402
+from subcommands import (  # noqa: E402
+    list_documented_commands,
+    list_missing_fields,
+    list_missing_subcommands,
+)
 
 TIMEOUT = 30
 APPS = """{ script = "bundled:cron", config = { jobs = {
@@ -25,8 +28,12 @@ APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "quick", schedule = "@yearly", argv = { "true" } } } } },
   { script = "bundled:tasks", config = { kinds = { ok = { argv = { "echo" } }, slow = { argv = { "sleep", "600" } } } } },
   { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" } } } } }"""
-BROKEN_SERVICE = """{ script = "bundled:service", config = { services = {
-    { name = "s", addresses = { { address = "192.0.2.1/24", interface = "absent0" } } } } } }"""
+CRON_JOBS = """return { handlers_dir = "%s", jobs = {
+    { name = "%s", schedule = "@yearly", argv = { "sleep", "600" } },
+    { name = "count", schedule = "@yearly", handler = "jobs.count" },
+    { name = "exits", schedule = "@yearly", argv = { "sh", "-c", "echo oh; exit 3" } },
+    { name = "killed", schedule = "@yearly", argv = { "sh", "-c", "kill -9 $$" } },
+    { name = "raises", schedule = "@yearly", handler = "jobs.fail" } } }"""
 FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
@@ -249,41 +256,38 @@ EXEMPT = {
     "services manage, services unmanage",
     "takes several seconds; see dev_cluster.py": "bench",
 }
-# The documented JSON fields that appear only in situations that these steps do not create.
-RARE_FIELDS = {
-    "status": r"nodes\.relayed_by",
-    "services list": "node",
-    "cron list": "running|queued|removed|paused_by|succeeded_ms|duration_ms|failure|waits_for",
-    "cron history": "code|signal|err|result|output",
-}
-
-
-def has_field(value, path):
-    if not path:
-        return True
-    if isinstance(value, list):
-        return any(has_field(element, path) for element in value)
-    return isinstance(value, dict) and path[0] in value and has_field(value[path[0]], path[1:])
+# The commands whose documented JSON fields need a test of their own, which produces all of them.
+CRON_LISTINGS = {"cron list", "cron history"}
+CHECKED_IN_CLUSTER_STATES = {"status", "services list"}
 
 
 def list_steps(script):
     return [line.split(" ", 1) for line in script.strip().splitlines()]
 
 
+def list_commands(*scripts):
+    return [command for script in scripts for _, command in list_steps(script)]
+
+
+def select_documented(command_lines):
+    """Returns the commands with documented JSON fields that the command lines run."""
+    return {
+        name
+        for name in list_documented_commands()
+        if any(f"{line} ".startswith(name + " ") for line in command_lines)
+    }
+
+
 class Declarations(unittest.TestCase):
     def test_every_subcommand_has_a_rule(self):
-        names = re.findall(r"^####? (.*)", moonkeeper("manual", "markdown").stdout, re.M)
-        leaves = [
-            name for name in names if not any(other.startswith(name + " ") for other in names)
-        ]
-        scripts = EMPTY, DATA, WORK, NODES, SETUP, JOIN, JOINED, STOPPED
-        commands = [command + " " for script in scripts for _, command in list_steps(script)]
-        untested = [
-            name
-            for name in leaves
-            if not any(command.startswith(name + " ") for command in commands)
-        ]
-        self.assertCountEqual(untested, ", ".join(EXEMPT.values()).split(", "))
+        commands = list_commands(EMPTY, DATA, WORK, NODES, SETUP, JOIN, JOINED, STOPPED)
+        self.assertCountEqual(
+            list_missing_subcommands(commands), ", ".join(EXEMPT.values()).split(", ")
+        )
+
+    def test_the_documented_fields_of_every_subcommand_are_checked(self):
+        checked = select_documented(list_commands(DATA, WORK, SETUP, JOIN, JOINED, STOPPED))
+        self.assertEqual(checked | CHECKED_IN_CLUSTER_STATES, list_documented_commands())
 
 
 class Rules(unittest.TestCase):
@@ -294,19 +298,13 @@ class Rules(unittest.TestCase):
 
     def decode(self, command, text):
         value = json.loads(text)
-        self.outputs.append((command + " ", value))
+        self.outputs.append((command, value))
         return value
 
     def check_documented_fields(self):
         """Checks that the commands that have run have printed each of their documented fields."""
-        missing = []
-        for name in list_current_json_fields():
-            command, field = name.split(" -o json: ")
-            values = [value for line, value in self.outputs if line.startswith(command + " ")]
-            is_rare = re.fullmatch(RARE_FIELDS.get(command, ""), field)
-            if values and not is_rare and not has_field(values, field.split(".")):
-                missing.append(name)
-        self.assertFalse(missing)
+        commands = select_documented([line for line, _ in self.outputs]) - CRON_LISTINGS
+        self.assertEqual(list_missing_fields(commands, self.outputs), [])
 
     def start(self, **options):
         self.cluster = self.enterContext(Cluster(BINARY, **options))
@@ -394,17 +392,27 @@ class Rules(unittest.TestCase):
         for verb, state in ("retry", "queued"), ("cancel", "canceled"):
             self.assertEqual(json.loads(self.succeed(f"tasks {verb} ID"))["state"], state)
 
-    def test_the_status_of_an_unhealthy_cluster(self):
-        self.start(n=1, apps=f"{APPS}, {BROKEN_SERVICE}")
-        wait_until(lambda: self.cli("cron pause job").returncode == 0, TIMEOUT, "the pause")
+    def test_the_fields_of_cron_jobs_in_every_state(self):
+        self.start(n=1)
+        pathlib.Path("jobs.lua").write_text(
+            "return { count = function() return 7 end, fail = error }"
+        )
 
-        def reports_service():
-            status = self.decode("status", self.cli("status").stdout)
-            return "absent0" in str(status["nodes"][0]["problems"])
+        def deploy(slow_job):
+            pathlib.Path("cron.lua").write_text(CRON_JOBS % (os.getcwd(), slow_job))
+            self.succeed("apps deploy cron bundled:cron --config cron.lua --trial 0")
 
-        wait_until(reports_service, TIMEOUT, "a health problem")
-        self.check("reads services list")
-        self.check_documented_fields()
+        deploy("old")
+        for job in "count", "exits", "killed", "raises":
+            self.cli(f"cron run {job} --wait")
+            self.check(f"reads cron history {job}")
+        self.check("sets cron pause count\nacts cron run old")
+        wait_until(lambda: '"running"' in self.succeed("cron list"), TIMEOUT, "the run")
+        deploy("new")  # The new job waits for the run of the removed one.
+        self.check(
+            "acts cron run new\nreads cron list\nsets cron cancel old\nreads cron history old"
+        )
+        self.assertEqual(list_missing_fields(CRON_LISTINGS, self.outputs), [])
 
     def test_reload_reports_the_rotation_of_a_secret(self):
         self.start(n=1)
