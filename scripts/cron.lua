@@ -22,6 +22,7 @@ local backfill = require "cron.backfill"
 local clock = require "cron.clock"
 local delegate = require "cron.delegate"
 local monitor = require "cron.monitor"
+local plan = require "cron.plan"
 local Scheduler = require "cron.scheduler"
 
 local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an attempt
@@ -163,7 +164,10 @@ local function build_definition(job)
     if not fn then
       error(("config: job %s: %s"):format(job.name, err), 0)
     end
-    definition.run = fn
+    definition.run = function(args, run)
+      run.slot = plan.extract_time(run.slot)
+      return fn(args, run)
+    end
   end
   return definition
 end
@@ -171,8 +175,10 @@ end
 -- Returns the values for the placeholders in argv, and the environment of the program.
 local function prepare(run)
   local attempt = tostring(run.attempt)
-  local values = { job = run.kind, slot = run.slot, attempt = attempt }
-  local env = { CRON_JOB = run.kind, CRON_SLOT = run.slot, CRON_ATTEMPT = attempt }
+  local time = plan.extract_time(run.slot)
+  local values = { job = run.kind, slot = time, attempt = attempt }
+  local env =
+    { CRON_JOB = run.kind, CRON_SLOT = time, CRON_RUN_ID = run.id, CRON_ATTEMPT = attempt }
   return values, env
 end
 

@@ -4,6 +4,7 @@
 -- therefore stored first, under PREFIX/delegated/JOB, so that a retry continues with the task and a later run
 -- stops it.
 local mk = require "moonkeeper"
+local plan = require "cron.plan"
 local prefixes = require "cron.prefixes"
 
 local KEY_BYTES = 16
@@ -74,6 +75,23 @@ local function retry_task(target, id)
   end
 end
 
+-- Returns a copy of a task's arguments, with the time in place of each {slot} in their strings.
+-- As in argv, ${slot} belongs to the shell.
+local function expand_slot(value, time)
+  if type(value) == "string" then
+    return (value:gsub("%$?{slot}", { ["{slot}"] = time }))
+  end
+  -- An empty table may be mk.null, which is recognized by its identity.
+  if type(value) ~= "table" or next(value) == nil then
+    return value
+  end
+  local copy = {}
+  for key, element in pairs(value) do
+    copy[key] = expand_slot(element, time)
+  end
+  return copy
+end
+
 -- Takes the queue of cron and the settings of a job. Returns the function that each attempt calls.
 function delegate.build_function(queue, job)
   local settings = job.task
@@ -86,8 +104,8 @@ function delegate.build_function(queue, job)
       record_key,
       { queue = target.name, kind = settings.kind, run = run.id }
     )
-    local id, err, is_duplicate =
-      target:submit(settings.kind, settings.args, { idempotency_key = key })
+    local args = expand_slot(settings.args, plan.extract_time(run.slot))
+    local id, err, is_duplicate = target:submit(settings.kind, args, { idempotency_key = key })
     if not id then
       return nil, err
     end

@@ -61,6 +61,11 @@ function plan.format_slot(ms)
   return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
 end
 
+-- Returns the time in the slot of a run, without the suffix that makes a manual run unique.
+function plan.extract_time(slot)
+  return slot:match "^[^+]*"
+end
+
 -- Returns true if a pause, which may be nil, had not ended by this time.
 function plan.is_paused(pause, ms)
   if not pause then

@@ -7,5 +7,5 @@
 exec 9>>"$1"
 shift
 if flock --nonblock 9; then lock=exclusive; else lock=overlapping; fi
-echo "$lock $(id -un) $(uname -n) $CRON_SLOT $MOONKEEPER_FENCE" >&9
+echo "$lock $(id -un) $(uname -n) $CRON_RUN_ID $MOONKEEPER_FENCE" >&9
 exec "$@"

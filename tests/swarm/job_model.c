@@ -102,12 +102,24 @@ static enum job_app get_app(const struct sim_run *run)
     return is_cron ? JOB_APP_CRON : JOB_APP_TASKS;
 }
 
+/* Returns the ID of the task or cron run that has started the program. */
+static const char *get_run_id(const struct sim_run *run)
+{
+    for (char **variable = run->env; *variable != NULL; variable++) {
+        const char *id = skip_prefix(*variable, "CRON_RUN_ID=");
+        if (id != NULL) {
+            return id;
+        }
+    }
+    return run->arguments;
+}
+
 static bool has_succeeded(const struct job_model *m, const struct job_record *record)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
     for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
         const struct sim_run *run = sim_programs_run(programs, i);
-        if (run->ended && run->status == 0 && is_text(run->arguments, record->name)) {
+        if (run->ended && run->status == 0 && is_text(get_run_id(run), record->name)) {
             return true;
         }
     }
@@ -126,11 +138,11 @@ static void check_overlap(const struct job_model *m, uint64_t number)
     for (uint64_t i = 0; i < number; i++) {
         const struct sim_run *other = sim_programs_run(programs, i);
         if (is_text(other->name, run->name) &&
-            (!is_task || is_text(other->arguments, run->arguments)) &&
+            (!is_task || is_text(get_run_id(other), get_run_id(run))) &&
             (!other->ended || other->ended_us > run->started_us)) {
             safety_fail(cluster_safety(m->cluster), run->host, "exclusive work does not overlap",
                         "%s %s started while it was running on n%" PRIu32, run->name,
-                        run->arguments, other->host + 1);
+                        get_run_id(run), other->host + 1);
         }
     }
 }
@@ -140,14 +152,14 @@ static void check_drain(const struct job_model *m, const struct sim_run *run)
     if (m->nodes[run->host].is_drained[get_app(run)]) {
         safety_fail(cluster_safety(m->cluster), run->host, "a drained node runs no attempt",
                     "%s %s is running, but the app has reported that it is drained", run->name,
-                    run->arguments);
+                    get_run_id(run));
     }
 }
 
 static void check_attempt(struct job_model *m, const struct sim_run *run)
 {
     struct safety *safety = cluster_safety(m->cluster);
-    struct job_record *record = get_record(m, run->arguments);
+    struct job_record *record = get_record(m, get_run_id(run));
     if (++record->starts > record->claims) {
         safety_fail(safety, run->host, "an attempt is committed before it starts",
                     "%s has started %" PRIu32 " times with %" PRIu32 " committed attempts",
@@ -194,7 +206,7 @@ void job_model_on_stopping(void *ctx, uint32_t host)
     for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
         const struct sim_run *run = sim_programs_run(programs, i);
         if (is_attempt_on(m, run, host)) {
-            get_record(m, run->arguments)->shutdowns++;
+            get_record(m, get_run_id(run))->shutdowns++;
         }
     }
 }

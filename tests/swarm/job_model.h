@@ -1,7 +1,7 @@
 /* Checks the guarantees of the cron, worker and tasks scripts in the operations mode.
  *
  * The model follows the committed commands, reads the runs from the job engine after each entry,
- * and compares both with the programs that really ran. The argument of a cron or task program is
+ * and compares both with the programs that really ran. The argument of a task's program is
  * the ID of its run, and the program of a worker has the worker's name. */
 #ifndef MK_SWARM_JOB_MODEL_H
 #define MK_SWARM_JOB_MODEL_H

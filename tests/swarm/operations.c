@@ -35,7 +35,7 @@ static const char apps_config[] =
     "  return { argv = { name, '{id}' }, retries = retries, exclusive = exclusive }\n"
     "end\n"
     "local function job(name, retries, spread)\n"
-    "  return { name = name, argv = { name, '{job}/{slot}' }, schedule = '* * * * *',\n"
+    "  return { name = name, argv = { name }, schedule = '* * * * *',\n"
     "    retries = retries, retry_ms = 300, lease_ms = 1000, spread = spread }\n"
     "end\n"
     "local function worker(name)\n"

@@ -2,7 +2,6 @@
 """Tests bundled:cron and the `moonkeeper cron` subcommands on real processes."""
 import json
 import os
-import re
 import sys
 import time
 import unittest
@@ -153,7 +152,7 @@ class Cron(unittest.TestCase):
             done = self.cron(node, "run", "close", "--slot", slot, "--wait")
             self.assertEqual(done.returncode, 0, done.stderr)
             self.assertEqual("is not one of the scheduled times" in done.stderr, not is_scheduled)
-        slots = [re.fullmatch(r"(.*)\+[0-9a-f]+", line[0])[1] for line in self.starts()]
+        slots = [line[0] for line in self.starts()]
         self.assertEqual(slots, ["2024-02-29T22:00:00Z", "2024-02-28T23:00:00Z", upcoming])
         self.assertEqual(self.listed(node, "close")["next_ms"], next_ms)
         self.assertRegex(

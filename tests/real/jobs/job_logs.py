@@ -18,7 +18,7 @@ from secured import TIMEOUT, rpc, secured_cluster, users  # noqa: E402
 APPS = """{ script = "bundled:tasks", config = { retry_ms = 0, kinds = {
     mail = { argv = { "seq", "50000" } }, other = { argv = { "seq", "50000" } } } } },
   { script = "bundled:cron", config = { jobs = { { name = "yearly", schedule = "0 0 1 1 *", tz = "Asia/Tokyo",
-    argv = { "sh", "-c", "echo $CRON_SLOT; seq 1000" } } } } }"""
+    argv = { "sh", "-c", "echo $CRON_RUN_ID; seq 1000" } } } } }"""
 
 
 def seq(count):
@@ -142,7 +142,7 @@ class Logs(unittest.TestCase):
         listed = re.split("  +", self.cli("cron", "history", "yearly").stdout.splitlines()[-1])[0]
         for arguments, slot in ([], last), ([first], first), ([listed], last):
             self.assertEqual(
-                self.cli("cron", "logs", "yearly", *arguments).stdout, f"{slot}\n{seq(1000)}"
+                self.cli("cron", "logs", "yearly", *arguments).stdout, f"yearly/{slot}\n{seq(1000)}"
             )
         for node in self.cluster.nodes:
             self.assertLess(pathlib.Path(node.log).read_text().count("\n"), 1000)

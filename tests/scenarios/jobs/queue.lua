@@ -619,7 +619,7 @@ t.describe("a cron run", function()
     cron.settle(c, "a", 1)
     cron.settle(c, "b", 1)
     t.eq(cron.runs(c, "a")[1].result.value, 8)
-    t.eq(cron.runs(c, "b")[1].result, cron.runs(c, "b")[1].slot)
+    t.eq(cron.runs(c, "b")[1].result.slot, cron.runs(c, "b")[1].slot)
   end)
 end)
 

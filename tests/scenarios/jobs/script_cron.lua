@@ -1,4 +1,5 @@
 -- Guarantees of the bundled cron script. See explore/cron.lua for tests under faults.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 
@@ -96,6 +97,54 @@ t.describe("cron", function()
     c:run_for(20 * MINUTE)
     t.eq(c:programs("sh")[1].arguments, "a-2024-01-01T13:00:00Z {other}")
   end, { modes = SIM, timeout_ms = DAY })
+
+  t.it("passes only the time as the slot of a manual run [slow]", function()
+    local TIME = "2023-03-27T01:30:00Z"
+    local function build_args(slot)
+      local nested = { ("%s..%s"):format(slot, slot), "${slot}", "{job}", 1, false, mk.array {} }
+      return { day = slot, ["{slot}"] = { nested } }
+    end
+    local jobs = {
+      { name = "program", argv = { "job", "{slot}" }, cleanup = { "undo", "{slot}" } },
+      { name = "handler", handler = "tasks_handlers.slot" },
+      { name = "task", task = { kind = "load", args = build_args "{slot}" } },
+    }
+    for _, job in ipairs(jobs) do
+      job.schedule = "@yearly"
+    end
+    local config = { jobs = jobs, handlers_dir = "tests/scenarios/scripts" }
+    local c <close> = t.cluster {
+      n = 1,
+      scripts = {
+        { script = "bundled:cron", config = config },
+        { script = "bundled:tasks", config = { kinds = { load = { argv = { "load" } } } } },
+      },
+    }
+    for _, name in ipairs { "job", "undo", "load" } do
+      c:program(name, { run_ms = 10 })
+    end
+    c:start()
+    c:run_for(2000)
+    local function run(name, slot)
+      local id = t.ok(cron.command(c, "submit", { kind = name, slot = slot })).id
+      t.match(id, "Z%+%x+$")
+      c:run_for(1000)
+      return id
+    end
+
+    local id = run("program", TIME)
+    local program = c:programs("job")[1]
+    t.eq({ program.arguments, c:programs("undo")[1].arguments }, { TIME, TIME })
+    t.eq({ program.env.CRON_SLOT, program.env.CRON_RUN_ID }, { TIME, id })
+    id = run("handler", TIME)
+    t.eq(cron.runs(c, "handler")[1].result, { slot = TIME, id = id })
+    for i, slot in ipairs { TIME, "2023-03-28T01:30:00Z" } do
+      run("task", slot)
+      local encoded = c:programs("load")[i].env.TASK_ARGS
+      t.eq(mk.json.decode(encoded), build_args(slot))
+      t.match(encoded, "false,%[%]")
+    end
+  end, { modes = SIM })
 
   t.it(
     "deletes the record of a finished run immediately when the history is full [slow]",

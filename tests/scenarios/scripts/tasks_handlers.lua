@@ -40,7 +40,7 @@ function handlers.hasty()
 end
 
 function handlers.slot(_, run)
-  return run.slot
+  return { slot = run.slot, id = run.id }
 end
 
 function handlers.submit()
