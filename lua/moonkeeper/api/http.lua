@@ -337,6 +337,12 @@ local function stream_response(res, fields)
   return 200, flatten_headers(res.trailers, 1), ""
 end
 
+-- Returns true if a response with this status ends after its headers (RFC 9112, section 6.3).
+local function forbids_body(status)
+  local code = tonumber(status)
+  return code ~= nil and (code < 200 or code == 204 or code == 304)
+end
+
 -- Converts a handler's result into the status, headers and body that the core expects.
 local function encode_response(res, method)
   if type(res) ~= "table" then
@@ -344,7 +350,9 @@ local function encode_response(res, method)
   end
   local fields = flatten_headers(res.headers, 1)
   local body = res.body or ""
-  if res.json ~= nil and not res.body then
+  if res.status and forbids_body(res.status) then
+    body = ""
+  elseif res.json ~= nil and not res.body then
     add_json_content_type(fields)
     body = json.encode(res.json)
   elseif type(body) == "function" then

@@ -1033,7 +1033,7 @@ function mk.http.post(url, opts) end
 ---@field scheme "http"|"https" Protocol of the connection.
 
 ---@class mk.RouteResponse
----@field status integer? HTTP status code. Default: 200.
+---@field status integer? HTTP status code. With 1xx, 204 or 304, no body is sent. Default: 200.
 ---@field headers table<string, string|number|(string|number)[]>? Response headers.
 ---@field body string|(async fun(send: (async fun(chunk: string): true?, mk.Error?), receive: async fun(): string?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task. In a gRPC call, `receive` waits for the next message and returns nil after the last one.
 ---@field json any Value to send as a JSON body instead of `body`, with the content type application/json.

@@ -457,6 +457,12 @@ static void set_length(struct http_call *call, size_t size)
     http_set_header(call, "Content-Length", length);
 }
 
+/* Returns false if the response ends after its headers. RFC 9112 §6.3. */
+static bool can_have_body(int status)
+{
+    return status >= HTTP_OK && status != HTTP_NOCONTENT && status != HTTP_NOTMODIFIED;
+}
+
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body)
 {
     ASSERT(!call->streaming);
@@ -466,15 +472,14 @@ void http_reply(struct http_call *call, int status, const char *content_type, st
         } else if (body.size > 0) {
             grpc_stream_write(call->grpc.stream, body);
         }
-    } else if (status != HTTP_NOTMODIFIED) {
-        /* On a 304, these headers would describe the cached body. */
+    } else if (can_have_body(status)) {
         http_set_header(call, "Content-Type", content_type);
         set_length(call, body.size); /* HEAD reports the length that GET would return. */
     }
     struct evhttp_request *request = detach_request(call);
     if (request != NULL) {
         struct evbuffer *out = evhttp_request_get_output_buffer(request);
-        if (evhttp_request_get_command(request) != EVHTTP_REQ_HEAD) {
+        if (can_have_body(status) && evhttp_request_get_command(request) != EVHTTP_REQ_HEAD) {
             evbuffer_add(out, body.data, body.size);
         }
         evhttp_send_reply(request, status, NULL, NULL);

@@ -129,7 +129,7 @@ struct budget_account *http_account(const struct http_call *call);
 /* These functions replace or add a response header. Call them before responding. */
 void http_set_header(struct http_call *call, const char *name, const char *value);
 void http_add_header(struct http_call *call, const char *name, const char *value);
-/* Sends a response and completes the call. Omits the body for HEAD. */
+/* Sends a response and completes the call. Omits the body for HEAD, 1xx, 204 and 304. */
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body);
 /* Closes the connection or fails the gRPC stream, even in mid-response, and completes the call. */
 void http_abort(struct http_call *call);

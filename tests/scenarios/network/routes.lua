@@ -160,6 +160,25 @@ t.describe("a route", function()
   end)
 end)
 
+t.it("a response with status 204 or 304 has no body", function(mode)
+  local _ <close>, node = cluster(mode)
+  t.ok(node:eval [[
+    local function stream(send) while true do send "x" end end
+    local responses = { text = { body = "x" }, json = { json = {} }, stream = { body = stream } }
+    mk.http.route("GET", "/empty/:kind/:status", function(request)
+      local response = responses[request.params.kind]
+      response.status = tonumber(request.params.status)
+      return response
+    end)
+    return true]])
+  for _, status in ipairs { 204, 304 } do
+    for _, kind in ipairs { "text", "json", "stream" } do
+      local response = t.ok(node:http("GET", ("/empty/%s/%d"):format(kind, status)))
+      t.eq({ response.status, response.body }, { status, "" }, kind)
+    end
+  end
+end)
+
 t.describe("a streaming response", function()
   t.it("is delivered in full regardless of the route timeout", function(mode)
     local c <close>, node = cluster(mode)

@@ -98,6 +98,28 @@ static void head_response_has_no_body(void **state)
     buffer_close(&in);
 }
 
+static void status_without_body_ends_after_the_headers(void **state)
+{
+    (void)state;
+    static const char requests[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n"
+                                   "GET / HTTP/1.1\r\nHost: x\r\n\r\n";
+    static const int statuses[] = {103, 204, 304};
+    for (size_t i = 0; i < sizeof statuses / sizeof *statuses; i++) {
+        pending_call = NULL;
+        int fd = connect_raw(http_server_address(server)->port);
+        run_until(loop, send(fd, requests, sizeof requests - 1, MSG_NOSIGNAL) > 0);
+        run_until(loop, pending_call != NULL);
+        http_reply(pending_call, statuses[i], "text/plain", bytes_of_string("forged"));
+        struct buffer in = {0};
+        run_until(loop, !is_closed(fd, &in) && strstr(buffer_text(&in), "fine") != NULL);
+        const char *end = strstr(buffer_text(&in), "\r\n\r\n");
+        assert_ptr_equal(end, strstr(buffer_text(&in), "\r\n\r\nHTTP/1.1 200 OK"));
+        assert_true(strstr(buffer_text(&in), "Content-Length") > end);
+        close(fd);
+        buffer_close(&in);
+    }
+}
+
 static void error_response_is_json(void **state)
 {
     (void)state;
@@ -428,6 +450,7 @@ int main(void)
         TEST(request_receives_response),
         TEST(request_body_is_delivered),
         TEST(head_response_has_no_body),
+        TEST(status_without_body_ends_after_the_headers),
         TEST(error_response_is_json),
         TEST(response_can_be_deferred),
         TEST(call_outlives_its_connection_and_the_server),
