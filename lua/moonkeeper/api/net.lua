@@ -209,8 +209,7 @@ end
 --- failure or a cancellation aborts the connection.
 ---@class net.Mutex
 ---@field connection net.Connection
----@field verb string What its holder is doing, for error messages.
----@field is_taken boolean?
+---@field activity string? What its holder is doing, such as "sending". Nil while it is free.
 ---@field aborts_on_release boolean?
 local Mutex = {}
 
@@ -218,16 +217,16 @@ function Mutex:__close()
   if self.aborts_on_release and self.connection.id then
     core.socket_close(self.connection.id, ABORT)
   end
-  self.is_taken = false
+  self.activity = nil
   self.aborts_on_release = false
 end
 
 -- Returns the mutex, which the caller releases by closing it.
-local function take_mutex(mutex)
-  if mutex.is_taken then
-    usage_error(("another task is already %s on this socket"):format(mutex.verb))
+local function take_mutex(mutex, activity)
+  if mutex.activity then
+    usage_error(("another task is already %s on this socket"):format(mutex.activity))
   end
-  mutex.is_taken = true
+  mutex.activity = activity
   return mutex
 end
 
@@ -256,7 +255,7 @@ end
 
 -- Sends all data, and returns its size. An incomplete send aborts a stream, but not a datagram socket.
 local function send(connection, data, until_ms)
-  local mutex <close> = take_mutex(connection.sending)
+  local mutex <close> = take_mutex(connection.sending, "sending")
   mutex.aborts_on_release = not connection.is_datagram
   local offset = 0
   repeat
@@ -328,11 +327,9 @@ local function connect(socket, host, port, tls)
   local connection = new_connection(socket, address.host, address.port)
   local until_ms = core.now_ms() + socket.timeout_ms
   socket.connection = connection
-  local mutex <close> = take_mutex(connection.sending)
+  local mutex <close> = take_mutex(connection.sending, "connecting")
   mutex.aborts_on_release = true
-  local _ <close> = take_mutex(connection.receiving)
-  connection.sending.verb = "connecting"
-  connection.receiving.verb = "connecting"
+  local _ <close> = take_mutex(connection.receiving, "connecting")
   watch_leases(socket.lease)
   local connected, err = core.socket_connect(
     connection,
@@ -352,8 +349,6 @@ local function connect(socket, host, port, tls)
       return nil, err
     end
   end
-  connection.sending.verb = "sending"
-  connection.receiving.verb = "receiving"
   mutex.aborts_on_release = false
   return true
 end
@@ -432,7 +427,7 @@ for _, Socket in ipairs { Tcp, Udp } do
     self.connection = nil
     if connection and connection.id then
       -- If another task is sending, the peer must not take a part of the data for the whole.
-      local must_abort = connection.sending.is_taken
+      local must_abort = connection.sending.activity ~= nil
       core.socket_close(connection.id, must_abort)
     end
     return true
@@ -466,8 +461,8 @@ function Tcp:starttls(opts)
     usage_error "the socket already uses TLS"
   end
   check_server_name(connection.host, opts)
-  local _ <close> = take_mutex(connection.receiving)
-  local mutex <close> = take_mutex(connection.sending)
+  local _ <close> = take_mutex(connection.receiving, "starting TLS")
+  local mutex <close> = take_mutex(connection.sending, "starting TLS")
   mutex.aborts_on_release = true
   -- Unread plaintext may come from an attacker, and would later pass for a part of the secure stream.
   if not connection.reader:is_empty() then
@@ -500,7 +495,14 @@ local function read(socket, method, argument)
   if not connection then
     return nil, err, ""
   end
-  local mutex <close> = take_mutex(connection.receiving)
+  if connection.receiving.activity == "receiving" then
+    -- The caller has probably sent a request, whose reply would reach the next caller. The socket
+    -- also forgets the connection, so that no later call reads the bytes in its buffer.
+    socket.connection = nil
+    core.socket_close(connection.id, ABORT)
+    usage_error "another task is already receiving on this socket, so the connection was reset"
+  end
+  local mutex <close> = take_mutex(connection.receiving, "receiving")
   local reader = connection.reader
   local until_ms = core.now_ms() + socket.timeout_ms
   local data, partial
@@ -552,7 +554,7 @@ function Tcp:shutdown(direction)
   if not connection then
     return nil, err
   end
-  local _ <close> = take_mutex(connection.sending)
+  local _ <close> = take_mutex(connection.sending, "sending")
   connection.is_shut_down = true
   return core.socket_shutdown(connection.id)
 end
@@ -571,7 +573,7 @@ function Udp:receive(max_bytes)
   if not connection then
     return nil, err
   end
-  local _ <close> = take_mutex(connection.receiving)
+  local _ <close> = take_mutex(connection.receiving, "receiving")
   local data
   data, err = receive(connection, core.now_ms() + self.timeout_ms)
   if data and max_bytes and #data > max_bytes then

@@ -202,17 +202,48 @@ one two three
 )
 
 check(
-  "only one task may receive, and closing wakes it",
+  "one task may send while another receives, and closing wakes the receiver",
   [=[
 > s = mk.net.connect "silent:2" waiter = mk.task.spawn(s.receive, s, "*a") mk.task.sleep(1)
-> s:receive()
-raises test:1: another task is already receiving on this socket
 > s:send "sending is independent"
 22
 > s:close()
 true
 > waiter:join(5)
 nil {code=unreachable message=the socket is closed reason=closed} ""
+]=]
+)
+
+check(
+  "a second receive resets a stream",
+  [=[
+> s = mk.net.connect "echo:7" waiter = mk.task.spawn(s.receive, s) mk.task.sleep(1)
+> s:send "second\n" s:receiveany(10)
+raises test:1: another task is already receiving on this socket, so the connection was reset
+> waiter:join(5)
+nil {code=unreachable message=the socket is closed reason=closed} ""
+> s:is_connected()
+false
+> s:connect "echo:7" s:send "third\n" return s:receive()
+third
+> s:send "buffered\n" waiter = mk.task.spawn(s.receive, s, 100) mk.task.sleep(10)
+> pcall(s.receive, s) waiter:cancel() waiter:wait()
+> s:receive()
+nil {code=unreachable message=the socket is closed reason=closed} ""
+]=]
+)
+
+check(
+  "other refusals leave a stream open",
+  [=[
+> s = mk.net.tcp() waiter = mk.task.spawn(s.connect, s, "echo:7") mk.task.sleep(0)
+> s:receive()
+raises test:1: another task is already connecting on this socket
+> waiter:join() waiter = mk.task.spawn(s.receive, s) mk.task.sleep(1)
+> s:starttls()
+raises test:1: another task is already receiving on this socket
+> s:send "first\n" return waiter:join()
+first
 ]=]
 )
 
