@@ -181,6 +181,7 @@ end
 ---@field reader net.Reader
 ---@field receiving net.Mutex
 ---@field sending net.Mutex
+---@field silence net.Silence
 ---@field is_datagram boolean
 ---@field uses_tls boolean?
 ---@field is_shut_down boolean? True after shutdown("send").
@@ -230,12 +231,38 @@ local function take_mutex(mutex, activity)
   return mutex
 end
 
+--- The time in the receives that have ended without data since the last data. A receive closes it,
+--- so that the time also counts if mk.task.with_timeout cancels the receive.
+---@class net.Silence
+---@field total_ms integer
+---@field since_ms integer? Start of the current receive, until it has data.
+local Silence = {}
+
+function Silence:__close()
+  if self.since_ms then
+    self.total_ms = self.total_ms + core.now_ms() - self.since_ms
+  end
+end
+
+-- Records that the peer was only idle, so the work was not stalled (src/script/tasks/stalls.h).
+local function end_silence(silence)
+  core.withdraw_timeouts(silence.total_ms)
+  silence.total_ms = 0
+  silence.since_ms = nil
+end
+
 -- Returns a datagram, or a chunk of a stream.
 local function receive(connection, until_ms)
+  local silence <close> = connection.silence
+  silence.since_ms = core.now_ms()
   while true do
     -- A result of false without an error means that the call must be repeated.
     local data, err = core.socket_receive(connection.id, until_ms, get_lease_end_ms(connection))
     if data then
+      local is_end_of_stream = data == "" and not connection.is_datagram
+      if not is_end_of_stream then
+        end_silence(silence)
+      end
       return data
     end
     if err then
@@ -309,8 +336,9 @@ local function new_connection(socket, host, port)
     connection.label = template:format(host, port)
   end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
-  connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Mutex)
-  connection.sending = setmetatable({ connection = connection, verb = "sending" }, Mutex)
+  connection.silence = setmetatable({ total_ms = 0 }, Silence)
+  connection.receiving = setmetatable({ connection = connection }, Mutex)
+  connection.sending = setmetatable({ connection = connection }, Mutex)
   return connection
 end
 

@@ -107,7 +107,8 @@ function task.with_timeout(ms, fn, ...)
   local timeout
   if not child:is_done() then
     timeout = core.error("timeout", core.explain_timeout(child, "timed out after " .. ms .. " ms"))
-    core.note_timeout(math.floor(ms))
+    local IS_WITHDRAWABLE <const> = true -- fn may be waiting for an idle socket.
+    core.note_timeout(math.floor(ms), core.current(), IS_WITHDRAWABLE)
     child:cancel "with_timeout"
     -- If a task of fn has already failed, the caller must receive that error instead of the timeout.
     if not timed.finished and core.outcome(child) ~= "child_failed" then

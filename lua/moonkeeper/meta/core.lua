@@ -582,8 +582,8 @@ function core.next_index(...) end
 ---@return any ...
 function core.next_map_call(...) end
 
--- note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
--- after this time; see tasks/stalls.h (src/script/api/task_limits.c)
+-- note_timeout(ms, task, is_withdrawable?): records that a call of the task has timed out after this
+-- time; see tasks/stalls.h (src/script/api/task_limits.c)
 ---@return any ...
 function core.note_timeout(...) end
 
@@ -1074,6 +1074,11 @@ function core.watch_prefix(...) end
 -- while_leader(name, fn, opts?) -> Hook (src/script/api/hook.c)
 ---@return any ...
 function core.while_leader(...) end
+
+-- withdraw_timeouts(ms): takes back time in receives that timed out; see tasks/stalls.h
+-- (src/script/api/task_limits.c)
+---@return any ...
+function core.withdraw_timeouts(...) end
 
 -- work_id(fn) -> the ID of the exclusive work for a callback that is being registered, or 0
 -- (src/script/api/spawn.c)

@@ -95,7 +95,7 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
     }
     const bool has_timed_out = task_wake_reason(L) == WAKE_TIME;
     if (has_timed_out) {
-        stalls_note_timeout(task, task->waiting_since_us);
+        stalls_note_timeout(task, TIMEOUT_FINAL, task->waiting_since_us);
     }
     int results = request_result(L);
     if (results == 2) { /* nil, err */

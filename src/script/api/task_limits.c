@@ -128,17 +128,26 @@ static int core_blocked_ms(lua_State *L)
     return 1;
 }
 
-/* note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
- * after this time; see tasks/stalls.h */
+/* note_timeout(ms, task, is_withdrawable?): records that a call of the task has timed out after
+ * this time; see tasks/stalls.h */
 static int core_note_timeout(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
     const uint64_t now_us = host_now_us(host);
     const uint64_t ms = min_u64((uint64_t)luaL_checkinteger(L, 1), now_us / 1000);
-    struct task *task = lua_isnoneornil(L, 2) ? host->current : api_check_task(L, 2);
+    struct task *task = api_check_task(L, 2);
+    const enum timeout_kind kind = lua_toboolean(L, 3) ? TIMEOUT_WITHDRAWABLE : TIMEOUT_FINAL;
     if (task->state != TASK_ENDED) { /* Its ancestors may have been freed. */
-        stalls_note_timeout(task, now_us - ms * 1000);
+        stalls_note_timeout(task, kind, now_us - ms * 1000);
     }
+    return 0;
+}
+
+/* withdraw_timeouts(ms): takes back time in receives that timed out; see tasks/stalls.h */
+static int core_withdraw_timeouts(lua_State *L)
+{
+    const uint64_t ms = (uint64_t)luaL_checkinteger(L, 1);
+    stalls_withdraw_timeouts(thread_app(L)->host->current, ms * 1000);
     return 0;
 }
 
@@ -148,7 +157,7 @@ static int core_stall_ms(lua_State *L)
 {
     const struct task_stalls *stalls = &api_check_task(L, 1)->stalls;
     lua_pushinteger(L, (lua_Integer)(stalls_total_us(stalls) / 1000));
-    lua_pushinteger(L, (lua_Integer)(stalls->timeouts_us / 1000));
+    lua_pushinteger(L, (lua_Integer)(stalls_timeouts_us(stalls) / 1000));
     return 2;
 }
 
@@ -167,6 +176,7 @@ void api_task_limits_add(lua_State *L)
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
         {"note_timeout", core_note_timeout},
+        {"withdraw_timeouts", core_withdraw_timeouts},
         {"stall_ms", core_stall_ms},
         {NULL, NULL},
     };

@@ -173,7 +173,7 @@ static void push_leader_work(lua_State *L, const struct script_host *host, const
         set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
         set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
         set_u64(L, "stall_ms", stalls_total_us(&hook->lead.failed_stalls) / 1000);
-        set_u64(L, "timeouts_ms", hook->lead.failed_stalls.timeouts_us / 1000);
+        set_u64(L, "timeouts_ms", stalls_timeouts_us(&hook->lead.failed_stalls) / 1000);
     }
 }
 

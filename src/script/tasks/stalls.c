@@ -1,5 +1,7 @@
 #include "script/tasks/stalls.h"
 
+#include <string.h>
+
 #include "base/min.h"
 #include "script/tasks/process.h"
 #include "script/tasks/span.h"
@@ -21,7 +23,17 @@ void stalls_note_activity(struct task *task, uint64_t now_us)
     }
 }
 
-static void add_timeout(struct task_stalls *stalls, uint64_t since_us, uint64_t now_us)
+static void add_to_tally(struct timeout_tally *tally, uint64_t since_us, uint64_t now_us)
+{
+    /* Calls can overlap, so only the time after the last timeout is new. This call may also have
+     * spanned the gaps between earlier ones, so the total is at least its own length. */
+    const uint64_t new_us = now_us - max_u64(since_us, tally->end_us);
+    tally->total_us = max_u64(tally->total_us + new_us, now_us - since_us);
+    tally->end_us = now_us;
+}
+
+static void add_timeout(struct task_stalls *stalls, enum timeout_kind kind, uint64_t since_us,
+                        uint64_t now_us)
 {
     /* A pause within the call must not count in addition to the call. A completed pause is
      * withdrawn, and advancing active_us discards the pause that is still in progress. */
@@ -30,19 +42,18 @@ static void add_timeout(struct task_stalls *stalls, uint64_t since_us, uint64_t 
         stalls->pause_end_us = 0;
     }
     stalls->active_us = now_us;
-    /* Calls can overlap, so only the time after the last timeout is new. This call may also have
-     * spanned the gaps between earlier ones, so the total is at least its own length. */
-    const uint64_t new_us = now_us - max_u64(since_us, stalls->timeouts_end_us);
-    stalls->timeouts_us = max_u64(stalls->timeouts_us + new_us, now_us - since_us);
-    stalls->timeouts_end_us = now_us;
+    add_to_tally(&stalls->timeouts, since_us, now_us);
+    if (kind == TIMEOUT_FINAL) {
+        add_to_tally(&stalls->final_timeouts, since_us, now_us);
+    }
 }
 
-void stalls_note_timeout(struct task *task, uint64_t since_us)
+void stalls_note_timeout(struct task *task, enum timeout_kind kind, uint64_t since_us)
 {
     const uint64_t now_us = host_now_us(task->app->host);
     for (; task != NULL; task = task->parent) {
         if (task_has(task, TRAIT_OWNER)) {
-            add_timeout(&task->stalls, since_us, now_us);
+            add_timeout(&task->stalls, kind, since_us, now_us);
         }
     }
 }
@@ -51,12 +62,29 @@ void stalls_note_request_timeout(struct task *task)
 {
     /* A timeout is an ordinary result of a blocking call, and of a wait for the output of a
      * program, which has no span. */
-    if (task->request != NULL && !task->request->what.is_blocking) {
-        stalls_note_timeout(task, task->waiting_since_us);
+    if (task->request == NULL || task->request->what.is_blocking) {
+        return;
     }
+    const struct action *what = &task->request->what;
+    const bool is_receive = what->kind == ACTION_SOCKET && strcmp(what->call, "receive") == 0;
+    stalls_note_timeout(task, is_receive ? TIMEOUT_WITHDRAWABLE : TIMEOUT_FINAL,
+                        task->waiting_since_us);
+}
+
+void stalls_withdraw_timeouts(struct task *task, uint64_t length_us)
+{
+    for (; task != NULL; task = task->parent) {
+        struct timeout_tally *tally = &task->stalls.timeouts;
+        tally->total_us -= min_u64(length_us, tally->total_us);
+    }
+}
+
+uint64_t stalls_timeouts_us(const struct task_stalls *stalls)
+{
+    return max_u64(stalls->timeouts.total_us, stalls->final_timeouts.total_us);
 }
 
 uint64_t stalls_total_us(const struct task_stalls *stalls)
 {
-    return stalls->pause_us + stalls->timeouts_us;
+    return stalls->pause_us + stalls_timeouts_us(stalls);
 }

@@ -25,6 +25,18 @@ local function start(source)
     end
     successes = successes + 1
   end)
+  -- The port is the interval of the messages in seconds. The connection ends after the sixth.
+  for _, seconds in ipairs { 10, 100 } do
+    c:tcp_server("feed:" .. seconds, function(node, connection)
+      connection:send "hello\n"
+      for _ = 1, 6 do
+        c:run_for(seconds * 1000)
+        if seconds == 10 or not is_broken[node.id] then
+          connection:send "message\n"
+        end
+      end
+    end)
+  end
   c:start()
   c:wait_leader()
   local opts = { config = { source = source }, trial_ms = 0 }
@@ -116,6 +128,37 @@ for name, step in pairs {
     t.eq({ count_elections(150000), has_error() }, { 0, false })
   end, LONG)
 end
+
+local function listen(port, receive)
+  local source = [[local socket <close> = assert(mk.net.connect("feed", %d))
+    socket:settimeout(%d)
+    repeat local _, err = %s until err and err.code ~= "timeout"
+    ]]
+  return source:format(port, port * 300, receive or "socket:receive()")
+end
+
+for name, receive in pairs {
+  ["its timeouts"] = "socket:receive()",
+  ["with_timeout has canceled receives"] = "mk.task.with_timeout(20000, socket.receive, socket)",
+} do
+  t.it(("stays if a socket receives data after %s [slow]"):format(name), function()
+    local _ <close> = start(loop(listen(100, receive) .. 'error "closed"'))
+    t.eq({ count_elections(1300000), has_error() }, { 0, false })
+  end, LONG)
+end
+
+t.it("leaves a leader on which its sockets receive only a greeting [slow]", function()
+  local _ <close> = start(loop(('for _ = 1, 2 do %s end error "closed"'):format(listen(100))))
+  is_broken = { true, true, true }
+  t.gt(count_elections(2500000), 0)
+end, LONG)
+
+t.it("leaves a leader on which its requests hang beside a healthy listener [slow]", function()
+  local listener = ("mk.task.spawn(function() %s end)"):format(listen(10))
+  local _ <close> = start(loop(("%s assert(%s or %s or %s)"):format(listener, GET, GET, GET)))
+  is_broken = { true, true, true }
+  t.gt(count_elections(100000), 0)
+end, LONG)
 
 -- If calls fail at once, the leadership moves after 10, 40, 130, 400 and 1210 s.
 for _, timeout_ms in ipairs { 8000, 30000, 280000, 900000 } do
