@@ -110,28 +110,14 @@ static int core_is_lead_lost(lua_State *L)
     return 1;
 }
 
-/* Returns true if the task, which may be NULL, belongs to a hook call for a promotion, and not to a
- * deferred function of that call. A transfer does not wait for hooks, so their cleanup must be able
- * to outlast the leadership. */
-static bool is_in_promotion(const struct task *task)
-{
-    for (const struct task *t = task; t != NULL && t->promotion_term != 0; t = t->parent) {
-        if (task_is_in_deferred(t) || t->began_in_deferred) {
-            return false;
-        }
-    }
-    return task != NULL && task->promotion_term != 0;
-}
-
 /* is_in_promotion() -> is_promotion, has_ended. The first is true in a hook whose event says that this
  * node has become the leader, except in its deferred functions. The second is true if, in addition,
  * that leadership has ended. */
 static int core_is_in_promotion(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;
-    const bool is_promotion = is_in_promotion(task);
-    lua_pushboolean(L, is_promotion);
-    lua_pushboolean(L, is_promotion && failure_is_superseded(task));
+    lua_pushboolean(L, failure_is_in_promotion(task));
+    lua_pushboolean(L, failure_is_superseded(task));
     return 2;
 }
 

@@ -30,9 +30,19 @@ const char *failure_describe(const struct task *task, const char *message,
     return out;
 }
 
+bool failure_is_in_promotion(const struct task *task)
+{
+    for (const struct task *t = task; t != NULL && t->promotion_term != 0; t = t->parent) {
+        if (task_is_in_deferred(t) || t->began_in_deferred) {
+            return false;
+        }
+    }
+    return task != NULL && task->promotion_term != 0;
+}
+
 bool failure_is_superseded(const struct task *task)
 {
-    if (task->promotion_term == 0) {
+    if (!failure_is_in_promotion(task)) {
         return false;
     }
     /* The reply that has caused the error can be newer than host->view. */

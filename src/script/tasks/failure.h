@@ -30,8 +30,11 @@ enum { FAILURE_TEXT_BYTES = 1024 };
 const char *failure_describe(const struct task *task, const char *message,
                              char out[FAILURE_TEXT_BYTES]);
 
-/* Returns true if the task is part of a hook call for a promotion, and that leadership has ended. The
- * writes of such a call fail by design. */
+/* Returns true if the task, which may be NULL, belongs to a hook call for a promotion, and not to a
+ * deferred function of that call. A transfer does not wait for hooks, so their cleanup must be able
+ * to outlast the leadership. */
+bool failure_is_in_promotion(const struct task *task);
+/* Returns true if, in addition, that leadership has ended. Its writes then fail by design. */
 bool failure_is_superseded(const struct task *task);
 
 /* Returns true for conflict and exists. To return them is not a failure, because a hook's conditional

@@ -374,6 +374,56 @@ t.describe("the hook of a deposed leader", function()
     end)
   end
 
+  -- Runs `body` in a hook that outlasts its leadership. Returns the errors that are reported.
+  local function list_errors(body)
+    local source = [[
+      local function outlast() mk.task.sleep(3000) end
+      local function write() outlast() assert(mk.kv.set("late", true)) end
+      local function fail() mk.task.sleep(10) error("cleanup", 0) end
+      local function defer(fn, next_step) mk.task.defer(fn) return (next_step or outlast)() end
+      local function succeed() mk.task.sleep(10) end
+      mk.on("leader_ready", function(ev)
+        if ev.term == 1 then %s end
+      end)]]
+    local c <close> = source_app.start(source:format(body), {}, 3)
+    local old = c:wait_leader()
+    t.ok(c:transfer())
+    c:run_for(4000)
+    local errors = c:events { name = "error" }
+    t.eq(#t.ok(old:status()).problems, #errors)
+    return errors
+  end
+
+  for name, body in pairs {
+    ["a deferred function"] = "defer(fail)",
+    ["a deferred function after a rejected write"] = "defer(fail, write)",
+    ["a task of a deferred function"] = "defer(function() mk.task.spawn(fail) end)",
+    ["a block in a deferred function"] = "defer(function() mk.task.scope(fail) end)",
+    ["a deferred function of a task"] = "mk.task.spawn(defer, fail)",
+    ["a deferred function of a block"] = "mk.task.with_timeout(9000, defer, fail)",
+    ["a deferred function of a map"] = "mk.task.map({ 1 }, 1, function() defer(fail) end)",
+    ["a deferred function under a lock"] = 'mk.lock.with("x", function() defer(fail) end)',
+    ["a deferred function after a failed task"] = "mk.task.spawn(write) defer(fail, idle)",
+  } do
+    t.it(("reports the error of %s [slow]"):format(name), function()
+      local errors = list_errors(body)
+      t.eq(#errors, 1)
+      t.match(errors[1].message, "cleanup")
+    end)
+  end
+
+  for name, body in pairs {
+    ["its function"] = "defer(succeed, write)",
+    ["a task"] = "mk.task.spawn(write) defer(succeed)",
+    ["a block"] = "mk.task.defer(succeed) mk.task.with_timeout(9000, defer, succeed, write)",
+    ["a task of a scope"] = "mk.task.scope(function() mk.task.spawn(write) defer(succeed) end)",
+    ["its result"] = 'defer(succeed) return mk.kv.set("late", true)',
+  } do
+    t.it(("reports no rejected write of %s before its cleanup [slow]"):format(name), function()
+      t.eq(list_errors(body), {})
+    end)
+  end
+
   t.it("is told to move a write from a <close> handler to a deferred function [slow]", function()
     local source = [[
       local function release() mk.kv.delete "claim" end
