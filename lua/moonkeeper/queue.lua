@@ -87,6 +87,8 @@ local SUBMIT_OPTIONS = {
   fence = true,
 }
 
+local RETRY_OPTIONS = { fence = true }
+
 ---@class queue.Queue
 ---@field name string
 ---@field topic string Topic on which the nodes ask each other which runs they accept.
@@ -383,7 +385,8 @@ function Queue:wait(id, ms)
   return run
 end
 
--- Cancels a run. Returns true, or nil and an error.
+-- Cancels a run. Returns true, or nil and an error. The command has no fence, so that work which
+-- has lost its lease can still cancel its tasks.
 function Queue:cancel(id)
   local reply, err = request_run(self, Store.propose, "cancel", identify(id))
   if not reply then
@@ -393,10 +396,15 @@ function Queue:cancel(id)
 end
 
 -- Queues a run again. Returns true, or nil and an error.
-function Queue:retry(id)
+function Queue:retry(id, opts)
+  -- Release 0.10 ignored a second argument, such as the count in retry(key:gsub("^id/", "")).
+  if type(opts) ~= "table" then
+    opts = {}
+  end
+  names.check_options(opts, RETRY_OPTIONS, 2)
   local args = identify(id)
   args.parent = self.parent
-  local reply, err = self.store:propose("retry", args)
+  local reply, err = propose_fenced(self, "retry", args, opts.fence)
   if not reply then
     return nil, err
   end

@@ -911,8 +911,9 @@ function Queue:cancel(id) end
 -- Queues a finished task again, and resets its retries. Has no effect on an unfinished task.
 ---@async
 ---@param id string
+---@param opts mk.RetryOptions?
 ---@return true? ok, mk.Error? err
-function Queue:retry(id) end
+function Queue:retry(id, opts) end
 
 -- Options with the same names as [settings of tasks](../../scripts/tasks.md#configuring-tasks) have their meaning.
 ---@class mk.QueueOptions: mk.Options
@@ -926,6 +927,9 @@ function Queue:retry(id) end
 ---@field failed_history_bytes integer? Maximum total size of the retained failed tasks of all kinds.
 ---@field tail_bytes integer? Amount of a task's latest output to keep in its record. Default and maximum: 4096.
 ---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
+
+---@class mk.RetryOptions
+---@field fence (mk.Holder|{token: integer, key: string}|false)? As in `mk.raft.propose`.
 
 ---@class mk.SubmitOptions
 ---@field run_timeout_ms integer? Time limit of each attempt. Default: the `timeout_ms` of the kind.

@@ -101,6 +101,28 @@ t.describe("the fence of a write", function()
     )
   end)
 
+  t.it("applies to the retry of a task, but not to its cancellation", function()
+    t.eq(
+      run [[
+      queue:define("job", idle)
+      mk.task.spawn(function()
+        local id = assert(queue:submit("job", nil, { delay_ms = 60000 }))
+        local former = mk.lock.with("x", function(lock)
+          depose(lock)
+          note(outcome(queue:cancel(id)))
+          note(outcome(queue:retry(id)))
+          note(outcome(queue:retry(id:gsub("^id/", ""))))
+          note(queue:get(id).state)
+          note(outcome(queue:retry(id, { fence = false })))
+          return { key = lock.key, token = lock.token }
+        end)
+        note(outcome(queue:retry(id, { fence = former })))
+        note(select(2, pcall(queue.retry, queue, id, { fenced = true })):match "unknown option")
+      end)]],
+      "ok fenced fenced canceled ok fenced unknown option"
+    )
+  end)
+
   for _, case in ipairs {
     { "fenced", "a task", "mk.task.spawn(write)" },
     { "fenced", "a timer", "mk.timer.after(0, write)" },
