@@ -5,6 +5,7 @@
 local add_routes = require "moonkeeper.queue.routes"
 local Attempt = require "moonkeeper.queue.attempt"
 local config = require "moonkeeper.api.config"
+local conflicts = require "moonkeeper.util.conflicts"
 local containers = require "moonkeeper.work.containers"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.api.lease.fence"
@@ -390,6 +391,7 @@ end
 function Queue:cancel(id)
   local reply, err = request_run(self, Store.propose, "cancel", identify(id))
   if not reply then
+    conflicts.note_final(err) -- A conflict means that the run has finished.
     return nil, err
   end
   return true, nil

@@ -79,6 +79,11 @@ function conflicts.note(args, err)
   end
 end
 
+--- Declares that no repetition can cure a command's conflict, which is therefore no lost update.
+function conflicts.note_final(err)
+  required_versions[err] = { 0 } -- as for the creation of a key that exists
+end
+
 --- Declares that the current task and its descendants handle these items of a backlog.
 ---@param first_conflicts table Empty for the first call, and the same table when the call is repeated.
 function conflicts.begin_batch(items, first_conflicts)

@@ -238,6 +238,79 @@ t.it("a handler that requires a change's version of another key is not blocked [
   t.eq(list_handled(c), "1 2 1 2")
 end)
 
+-- Each change adds 1 to the key "total". The first call waits, so that a batch forms. Returns the
+-- total and the sizes of the batches.
+local function count_changes(handler, send)
+  local source = [[
+    local function add(count)
+      local total, _, record = assert(mk.kv.get "total")
+      mk.task.sleep(100)
+      return mk.kv.set("total", total + count, { if_version = record.version })
+    end
+    local function add_one() return add(1) end
+    mk.kv.subscribe("s", "in/", function(batch)
+      if batch[1].key == "in/0" then return mk.task.sleep(1000) end
+      note(#batch)
+      return %s
+    end)]]
+  local c <close> = app.start(source:format(handler))
+  t.ok(c:propose("kv", "set", { key = "total", value = 0 }))
+  write(c, 0)
+  send(c, 1, 2)
+  c:run_for(5000)
+  return { t.ok(c:query("kv", "get", { key = "total" })).value, list_handled(c) }
+end
+
+-- One call of the first map succeeds, and is repeated like any other.
+t.it("calls of a map that defeat each other are repeated one at a time [slow]", function()
+  t.eq(count_changes("mk.task.map(batch, 2, add_one)", write), { 3, "2 1 1" })
+  t.eq(count_changes("mk.task.map(batch, 2, add_one)", write_together), { 3, "2 1 1" })
+  t.eq(count_changes("mk.task.map({ table.unpack(batch) }, 2, add_one)", write), { 3, "2 1 1" })
+end)
+
+t.it("a lost update does not divide a transaction that was handled as a whole [slow]", function()
+  local function send(c, ...)
+    write_together(c, ...)
+    c:run_for(1040)
+    t.ok(c:propose("kv", "set", { key = "total", value = 10 }))
+  end
+  t.eq(count_changes("add(#batch)", send), { 12, "2 2" })
+end)
+
+t.it("a change of a split transaction is repeated after its own lost update [slow]", function()
+  local c <close> = app.start [[
+    local losses = 3
+    mk.kv.subscribe("s", "in/", function(batch)
+      return mk.task.map(batch, 2, function(change)
+        note(change.key)
+        if change.key == "in/1" and losses > 0 then
+          losses = losses - 1
+          return mk.kv.delete("in/1", { if_version = 1 })
+        end
+      end)
+    end)]]
+  write_together(c, 1, 2)
+  c:run_for(1000)
+  t.eq(list_handled(c), "1 2 1 1 1 2")
+end)
+
+t.it("the cancellation of a finished task counts as handled [slow]", function()
+  local c <close> = app.start [[
+    local queue = mk.queue "q"
+    queue:define("k", function() end)
+    mk.kv.subscribe("s", "in/", function(batch)
+      for _, change in ipairs(batch) do
+        local id = assert(queue:submit("k", {}))
+        note(change.key .. " " .. assert(queue:wait(id)).state)
+        local _, err = queue:cancel(id)
+        if err then return nil, err end
+      end
+    end)]]
+  write_together(c, 1, 2)
+  c:run_for(5000)
+  t.eq(list_handled(c), "1 done 1 done 2 done")
+end)
+
 t.it("a conflict that keeps failing a subscription names the remedy [slow]", function()
   local handler = "function() return mk.kv.delete('in/0', { if_version = 1 }) end"
   local c <close> = start(CONSUMERS["a subscription"], handler)

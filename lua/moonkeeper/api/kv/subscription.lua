@@ -8,6 +8,9 @@
 -- counts as a success (util/conflicts.lua). However, the handler may have returned at that error and skipped
 -- the rest of the batch. The batch is therefore *split*: it is delivered again one transaction at a time, and
 -- a transaction with the same result is delivered one change at a time.
+--
+-- A batch is also split after a lost update, because its own writes may defeat each other in every
+-- attempt. A lost update of a part that cannot be split is a failure.
 local callback = require "moonkeeper.util.callback"
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
@@ -185,9 +188,13 @@ function Consumer:read_batch(limit)
   )
 end
 
--- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for a retry,
--- SPLIT if it may have skipped some changes, or any other value if it has handled them. Raises the handler's
--- error.
+local function is_one_transaction(items)
+  return items[1].index == items[#items].index
+end
+
+-- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for
+-- a retry, SPLIT if it must receive them in smaller parts, or any other value if it has handled
+-- them. Raises the handler's error.
 function Consumer:call_handler(items, is_partial)
   if not items[1] then
     return nil
@@ -210,20 +217,25 @@ function Consumer:call_handler(items, is_partial)
     return err
   end
   core.check_results(result, err) -- Raises a returned error, except for `conflict` and `exists`.
-  if not result and conflicts.is_lost_update(err) then
-    core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
-    error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
-  end
   if result or not err then
     return result
   end
-  -- Only the errors of repeated writes remain. Such an error may have ended the handler's loop early, unless
-  -- it comes from mk.task.map over the whole batch, which continues after an error.
-  local has_handled_all = #items == 1 or core.map_errors()[changes] == err
-  if has_handled_all then
-    return result
+  local is_from_map = core.map_errors()[changes] == err -- mk.task.map over the whole batch
+  if not conflicts.is_lost_update(err) then
+    -- The error of a repeated write may have ended a loop early. A map continues after an error.
+    local has_handled_all = #items == 1 or is_from_map
+    if has_handled_all then
+      return result
+    end
+    return SPLIT
   end
-  return SPLIT
+  -- Only a map shows that the handler treats the changes of a transaction independently.
+  local can_split = not is_one_transaction(items) or (#items > 1 and is_from_map)
+  if can_split then
+    return SPLIT
+  end
+  core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
+  error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
 end
 
 -- The backlog never divides a transaction, so a limit of 1 yields one transaction.
@@ -243,7 +255,7 @@ end
 function Consumer:attempt_batch(items)
   if not self.next_change then
     local ok, result, text = self:supervise_call(items)
-    local must_split_transaction = result == SPLIT and items[1].index == items[#items].index
+    local must_split_transaction = result == SPLIT and is_one_transaction(items)
     if not must_split_transaction then
       return ok, result, text
     end
