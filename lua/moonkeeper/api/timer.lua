@@ -15,6 +15,9 @@ local timer = {}
 ---@class timer.Timer
 ---@field task mk.Task
 ---@field is_canceled boolean?
+---@field name string? Name of a durable timer.
+---@field call mk.Task? The call of a durable timer whose outcome has yet to be stored.
+---@field is_canceled_by_call boolean? True if that call has canceled the timer, and counts as made.
 ---@field line string? Line of the script that has created it, if it is listed in `unfired`.
 ---@field unfired table<string, true>? The `unfired_timers` of the enclosing lease, until the first call.
 local Timer = {}
@@ -39,10 +42,30 @@ local function clear_unfired(self)
   end
 end
 
+-- By name, the task of the last durable timer that its own call has canceled. The next timer of
+-- that name must wait until the task has stored the call.
+local predecessors = setmetatable({}, { __mode = "v" })
+
+-- Returns true in the call of a durable timer, except in the cleanup of an interrupted call.
+local function is_in_call(self)
+  local call = self.call
+  return call and not core.is_canceled(call) and core.lookup_inherited { [call] = true }
+end
+
 function Timer:cancel()
+  if self.is_canceled then
+    return
+  end
   clear_unfired(self)
   self.is_canceled = true
-  self.task:cancel("timer canceled")
+  if is_in_call(self) then
+    -- The timer's task has yet to store this call, and then ends by itself.
+    self.is_canceled_by_call = true
+    predecessors[self.name] = self.task
+    self.call:cancel("timer canceled")
+  else
+    self.task:cancel("timer canceled")
+  end
 end
 
 Timer.__close = Timer.cancel
@@ -55,9 +78,9 @@ end
 
 -- ---- repeating timers ----------------------------------------------------------------------------
 
--- Calls call() at tick_ms, and then every ms milliseconds. Does not return.
+-- Calls call() at tick_ms, and then every ms milliseconds, until the timer is canceled.
 local function run_ticks(self, tick_ms, ms, call)
-  while true do
+  while not self.is_canceled do
     core.sleep_until(tick_ms)
     clear_unfired(self)
     call()
@@ -77,40 +100,66 @@ local function run_plain(self, ms, fn)
   run_ticks(self, core.now_ms() + ms, ms, callback.periodic("timer", fn))
 end
 
+-- Returns the public text of the error with which the call of a durable timer has failed, or nil.
+local function describe_failure(call)
+  local outcome = core.outcome(call)
+  if outcome == "failed" then
+    return core.health.describe_error(select(2, call:join()), call)
+  elseif outcome == "canceled" and core.call_failed() then -- Any other cancellation is no failure.
+    return "one of its tasks has failed"
+  end
+  return nil
+end
+
 -- A durable timer stores the start of its last successful call in the cluster, so that its schedule continues
 -- on the next holder of the work; see timer/record.lua.
-local function run_durable(self, ms, fn, name, holder)
-  local record <close> = require "moonkeeper.api.timer.record"(name, fn, holder)
+local function run_durable(self, ms, fn, work)
+  if predecessors[self.name] then
+    core.wait_task(predecessors[self.name])
+  end
+  local record <close> = require "moonkeeper.api.timer.record"(self.name, fn, work)
   record:preserve_cluster_time()
   local elapsed_ms = record:open()
-  local left_ms = math.max(0, ms - elapsed_ms)
-  local call -- the task of the call whose outcome has yet to be stored
-  local function store_failure()
-    local outcome = call and core.outcome(call)
-    if outcome == "failed" then
-      record:store_failure(core.health.describe_error(select(2, call:join()), call))
-    elseif outcome == "canceled" and core.call_failed() then -- Any other cancellation is no failure.
-      record:store_failure "one of its tasks has failed"
+  local due_ms = core.now_ms() + ms - elapsed_ms
+  record:back_off(ms)
+  local start_ms -- cluster time at which the call has begun
+  -- A call can end the work, as a failed one normally does. That cancels this task.
+  core.defer(function()
+    local failure = self.call and describe_failure(self.call)
+    if failure then
+      record:store_failure(failure)
+    elseif self.call and self.is_canceled_by_call then
+      record:try_store(start_ms)
     end
-  end
-  core.defer(store_failure) -- A failed call normally ends the work, which cancels this task.
-  run_ticks(self, core.now_ms() + left_ms, ms, function()
-    local start_ms = core.cluster_time_ms()
+  end)
+  run_ticks(self, math.max(due_ms, core.now_ms()), ms, function()
+    start_ms = core.cluster_time_ms()
     core.begin_call()
-    call = core.spawn_named("timer", callback.call, fn)
+    local call = core.spawn_named("timer", callback.call, fn)
+    self.call = call
     core.wait_task(call)
-    if core.failed(call) then
-      store_failure()
-    else
+    self.call = nil
+    local failure = describe_failure(call)
+    if failure then
+      record:store_failure(failure)
+    elseif not core.failed(call) or self.is_canceled_by_call then
       record:store(start_ms)
     end
-    call = nil
   end)
 end
 
-local durable_timers = setmetatable({}, { __mode = "v" }) -- the latest timer of each name
+---@class timer.Work The leader-only work or singleton in which a durable timer runs.
+---@field holder mk.Holder
+---@field title string Its kind and name.
 
--- Returns the holder of the work in which a durable timer is being created, or raises an error.
+-- The latest timer of each name and work; see format_id().
+local durable_timers = setmetatable({}, { __mode = "v" })
+
+local function format_id(name, work)
+  return work.title .. "\0" .. name
+end
+
+-- Returns the timer.Work in which a durable timer is being created, or raises an error.
 local function check_durable(name)
   if type(name) ~= "string" or name == "" or #name > NAME_BYTES_MAX then
     error(("durable must be the timer's name, with 1 to %d bytes"):format(NAME_BYTES_MAX), 3)
@@ -119,12 +168,19 @@ local function check_durable(name)
   if not holder then
     error("cannot create a durable timer here; create it inside mk.while_leader or mk.singleton", 3)
   end
-  -- Two timers would overwrite each other's record, and the slower one might never be due.
-  local other = durable_timers[name]
+  local work = { holder = holder }
+  if type(holder) == "table" then
+    work.title = holder.singleton.title
+  else
+    work.title = "leader-only work " .. select(2, core.current_lead())
+  end
+  -- Two timers would overwrite each other's record, and the slower one might never be due. A timer
+  -- of other work is only reported (timer/sharing.lua), because it may be here after a failover.
+  local other = durable_timers[format_id(name, work)]
   if other and not other.is_canceled and not other.task:is_done() then
     error(("the app already has a durable timer named %q; choose another name"):format(name), 3)
   end
-  return holder
+  return work
 end
 
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
@@ -141,14 +197,15 @@ function timer.every(ms, fn, opts)
     core.log("warn", "timer has an invalid option", { timer = core.locate(), err = option_error })
   end
   local name = type(opts) == "table" and opts.durable
-  local holder = name and check_durable(name)
+  local work = name and check_durable(name)
   local run = name and run_durable or run_plain
   local self -- The function reads this only when its task runs, which is after the assignment.
   self = start(function()
-    run(self, ms, fn, name, holder)
+    run(self, ms, fn, work)
   end, REPEATS)
   if name then
-    durable_timers[name] = self
+    self.name = name
+    durable_timers[format_id(name, work)] = self
   end
   mark_unfired(self)
   return self

@@ -420,6 +420,11 @@ function core.info(...) end
 ---@return any ...
 function core.is_awaited_by(...) end
 
+-- is_canceled(task) -> true if the task has been canceled, even if it has yet to end
+-- (src/script/api/task_outcome.c)
+---@return any ...
+function core.is_canceled(...) end
+
 -- is_declaring() -> the result of app_is_declaring() (src/script/api/lead.c)
 ---@return any ...
 function core.is_declaring(...) end

@@ -60,6 +60,13 @@ static int core_call_failed(lua_State *L)
     return 1;
 }
 
+/* is_canceled(task) -> true if the task has been canceled, even if it has yet to end */
+static int core_is_canceled(lua_State *L)
+{
+    lua_pushboolean(L, api_check_task(L, 1)->canceled != ERR_OK);
+    return 1;
+}
+
 /* Returns true if the function of the task and its deferred functions have ended without an error.
  * The task must also be at index 1. */
 static bool has_finished_own_code(lua_State *L, const struct task *task)
@@ -162,6 +169,7 @@ void api_task_outcome_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"is_awaited_by", core_is_awaited_by},
         {"failed", core_failed},
+        {"is_canceled", core_is_canceled},
         {"standing", core_standing},
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},

@@ -57,7 +57,7 @@ for _, work in ipairs { "while_leader", "singleton" } do
   t.it(("in mk.%s survives restarts of each node and deployments [slow]"):format(work), function()
     local _ <close> = start(work, 40)
     for id = 1, 3 do
-      run_until_second(id * 25 - 10)
+      run_until_second(id * 25 - 15) -- A stop during a call would repeat that call.
       c:stop(id)
       c:restart(id)
       run_until_second(id * 25)
@@ -258,3 +258,226 @@ t.it("is refused outside of such work, without a name, and with a name that is i
   t.match(notes[3], "durable must be the timer's name")
   t.match(notes[4], 'already has a durable timer named "used"')
 end)
+
+-- ---- backoff ------------------------------------------------------------------------------------
+
+-- Checks the pauses between the calls, from the sixth pause on. Cluster time is only an estimate on
+-- a follower, and stops during elections.
+local function expect_pauses(seconds)
+  local actual, runs = {}, c:programs "send"
+  for i = 1, #runs - 6 do
+    actual[i] = (runs[i + 6].started_ms - runs[i + 5].started_ms) // 1000
+    if seconds[i] and math.abs(actual[i] - seconds[i]) <= 3 then
+      actual[i] = seconds[i]
+    end
+  end
+  t.eq(actual, seconds)
+end
+
+-- Returns 30 s after the seventh failed call, which is followed by a pause of 64 s.
+local function start_backoff(deploy_app)
+  c = t.cluster {}
+  c:allow_errors "exited with code 1"
+  c:program("send", { run_ms = 10, code = 1 })
+  c:start()
+  c:wait_leader()
+  deploy_app()
+  c:run_until(function()
+    return c:programs("send")[7]
+  end, 400000)
+  c:run_for(30000)
+  return c
+end
+
+for _, work in ipairs { "while_leader", "singleton" } do
+  t.it(("in mk.%s doubles its delay up to the interval [slow]"):format(work), function()
+    local _ <close> = start_backoff(function()
+      deploy(work, 150)
+    end)
+    for id = 1, 3 do
+      c:reload(id, { force = true })
+      c:stop(id)
+      c:restart(id)
+      c:run_for(2000)
+    end
+    t.eq(#c:programs "send", 7, "a restart and a reload wait")
+    t.gt(count_reports(), 0)
+    c:run_for(480000)
+    expect_pauses { 32, 64, 128, 150, 150 }
+
+    deploy(work, 160)
+    c:run_for(3000)
+    t.ge(#c:programs "send", 12, "a new version does not wait")
+    c:program("send", { run_ms = 10 })
+    c:run_for(20000)
+    t.eq(count_reports(), 0, "its delay starts over")
+  end, LONG)
+end
+
+t.it("ends its delay for new settings that do not restart the work [slow]", function()
+  local script = "tests/scenarios/scripts/durable_timers.lua"
+  local _ <close> = start_backoff(function()
+    t.ok(c:deploy("app", script, { config = { timers = { a = "d" } }, trial_ms = 0 }))
+  end)
+  c:program("send", { run_ms = 10 })
+  t.ok(c:deploy("app", script, { config = { timers = { a = "d" }, note = 1 }, trial_ms = 2000 }))
+  c:run_for(2000)
+  t.eq({ #c:programs "send", count_reports() }, { 8, 0 })
+end, LONG)
+
+-- ---- cancellation within a call -----------------------------------------------------------------
+
+for name, step in pairs {
+  ["its function"] = "arm()",
+  ["a task [slow]"] = "mk.task.spawn(arm)",
+  ["a block [slow]"] = "mk.task.with_timeout(1000, arm)",
+  ["a deferred function [slow]"] = "mk.task.defer(arm)",
+  ["its function, twice [slow]"] = "mk.task.defer(function() mk.task.sleep(100) end) arm() arm()",
+  ["its function, before a wait [slow]"] = 'arm() mk.task.sleep(1) note "not ended"',
+} do
+  t.it("counts a call that replaces the timer in " .. name, function()
+    local source = [[mk.while_leader("digest", function()
+      local timer
+      local function arm()
+        if timer then timer:cancel() timer:cancel() end
+        timer = mk.timer.every(10000, function() note "call" %s end, { durable = "d" })
+      end
+      arm()
+    end)]]
+    local cluster <close> = source_app.start(source:format(step))
+    cluster:run_for(35000)
+    t.eq(source_app.list_notes(cluster), { "call", "call", "call" })
+    t.eq(cluster:events { name = "error" }, {})
+  end, LONG)
+end
+
+t.it("counts a call that cancels the timer and ends the enclosing block [slow]", function()
+  local cluster <close> = source_app.start [[mk.while_leader("digest", function()
+    while true do
+      mk.lock.with("x", function()
+        local done, timer = mk.task.event()
+        timer = mk.timer.every(10000, function()
+          note "call" done:set() timer:cancel()
+        end, { durable = "d" })
+        done:wait()
+      end)
+    end
+  end)]]
+  cluster:run_for(35000)
+  t.eq(#source_app.list_notes(cluster), 3)
+end, LONG)
+
+t.it("repeats an interrupted call whose cleanup cancels the timer [slow]", function()
+  local source = [[mk.while_leader("digest", function()
+    local timer
+    timer = mk.timer.every(20000, function()
+      mk.task.defer(function() timer:cancel() end)
+      note "call"
+      idle()
+    end, { durable = "d" })
+  end)]]
+  local cluster <close> = source_app.start(source, {}, 3)
+  cluster:run_for(22000)
+  t.ok(cluster:transfer())
+  cluster:run_for(3000)
+  t.eq(#source_app.list_notes(cluster), 2)
+end, LONG)
+
+t.it("repeats a call that cancels the timer and then fails [slow]", function()
+  local cluster <close> = source_app.start [[mk.while_leader("digest", function()
+    local timer
+    local function arm()
+      timer = mk.timer.every(20000, function()
+        note "call" timer:cancel() arm() error "planted"
+      end, { durable = "d" })
+    end
+    arm()
+  end)]]
+  cluster:run_for(30000)
+  t.eq(#source_app.list_notes(cluster), 4, "at 20, 21, 23 and 27 s")
+end, LONG)
+
+-- ---- shared names -------------------------------------------------------------------------------
+
+local function count_sharing()
+  local count = 0
+  for _, node in ipairs(c:nodes()) do
+    for _, problem in ipairs(t.ok(node:status()).problems) do
+      if problem.severity == "error" and problem.cause:find 'share the durable timer "d"' then
+        count = count + 1
+      end
+    end
+  end
+  return count
+end
+
+-- Deploys singletons with the given names, each of which has the timer with the given name.
+local function deploy_timers(timers, trial_ms)
+  local script = "tests/scenarios/scripts/durable_timers.lua"
+  return c:deploy("app", script, { config = { timers = timers }, trial_ms = trial_ms })
+end
+
+local function start_empty(n)
+  c = t.cluster { n = n }
+  c:allow_errors "share the durable timer"
+  c:program("send", { run_ms = 10 })
+  c:start()
+  c:wait_leader()
+  return c
+end
+
+for _, n in ipairs { 1, 3 } do
+  t.it(("reports a shared name on %d nodes while both timers run [slow]"):format(n), function()
+    local _ <close> = start_empty(n)
+    t.ok(deploy_timers({ a = "d" }, 0))
+    c:run_for(3000)
+    t.ok(deploy_timers({ a = "d", b = "d" }, 0))
+    c:run_for(5000)
+    t.eq(count_sharing(), 1)
+    c:run_for(160000)
+    t.eq(#c:programs "send", 2, "neither has stopped")
+    t.gt(count_sharing(), 0)
+    t.ok(deploy_timers({ a = "d", b = "e" }, 2000))
+    c:run_for(3000)
+    t.eq(count_sharing(), 0)
+  end, LONG)
+end
+
+t.it("fails its trial if work on another node has its name [slow]", function()
+  local _ <close> = start_empty(3)
+  local source = [[
+    local function run() mk.timer.every(3600000, print, { durable = "d" }) end
+    mk.while_leader("x", run)
+    mk.singleton("x", run, { nodes = { "n%d" } })]]
+  local config = { source = source:format(c:wait_leader().id % 3 + 1) }
+  local _, err = c:deploy("app", SOURCE, { config = config, trial_ms = 5000 })
+  t.match(tostring(err), 'share the durable timer "d"')
+end, LONG)
+
+t.it("does not report a timer that a deployment moves to other work [slow]", function()
+  local _ <close> = start_empty(3)
+  local source = [[for _, id in ipairs { "n1", "n2", "n3" } do
+    mk.singleton(id, function()
+      if id == "n%d" then mk.timer.every(1000, function() end, { durable = "d" }) end
+      idle()
+    end, { nodes = { id } })
+  end]]
+  for _, id in ipairs { 1, 2, 3, 1, 3, 2, 1 } do
+    t.ok(c:deploy("app", SOURCE, { config = { source = source:format(id) }, trial_ms = 3000 }))
+  end
+  t.eq(c:events { name = "error" }, {})
+end, LONG)
+
+t.it("keeps its due time in renamed work, from the key of release 0.10 [slow]", function()
+  local _ <close> = start("singleton", 40)
+  run_until_second(5)
+  local key = "mk.timer/app/digest"
+  local time_ms = t.ok(c:query("kv", "get", { key = key })).value.time_ms
+  t.ok(c:propose("kv", "set", { key = key, value = time_ms }))
+  for i, work in ipairs { "singleton", "while_leader", "while_leader", "singleton" } do
+    local source = TIMER:format(work, 40000, "digest"):gsub("digest", "work" .. i, 1)
+    t.ok(c:deploy("app", SOURCE, { config = { source = source }, trial_ms = 2000 }))
+  end
+  run_until_second(85)
+  expect_calls { 40, 80 }
+end, LONG)

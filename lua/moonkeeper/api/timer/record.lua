@@ -1,8 +1,10 @@
--- The record of a durable timer. The key mk.timer/APP/NAME holds the cluster time at which the last
--- successful call began. Until there is such a call, it holds the time of the timer's first start.
+-- The record of a durable timer. The key mk.timer/APP/NAME holds a timer.State, with the cluster
+-- time at which the last successful call began. Until there is such a call, that is the time of the
+-- timer's first start. Release 0.10 stores only this time, unless a call has failed.
 --
--- A failed call restarts the work, possibly on another node. Until a call succeeds, the key therefore holds a
--- timer.State instead, from which each start of the timer continues to report the failure.
+-- A failed call restarts the work, possibly on another node. Until a call succeeds, the state
+-- therefore describes the failures, so that each start of the timer continues their report and
+-- their backoff.
 --
 -- A request that fails is repeated by the timer's task. If it failed the work instead, the restart would
 -- repeat a call that has succeeded.
@@ -11,8 +13,10 @@ local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local kv = require "moonkeeper.api.kv"
 local lease = require "moonkeeper.api.lease"
+local watch_sharing = require "moonkeeper.api.timer.sharing"
 
 local RETRY_MS = 1000
+local BACKOFF_MIN_MS = 1000
 local CLOCK_LEASE_MS = 3600000 -- The lease only has to exist, so a long TTL saves renewals.
 local RESTART_MS = 10000 -- time for which a report outlasts a failed timer, whose work has yet to restart
 local _, ERROR_AFTER_MS = core.health.retry_times(1)
@@ -21,11 +25,22 @@ local _, ERROR_AFTER_MS = core.health.retry_times(1)
 ---@field time_ms integer Cluster time from which the interval counts.
 ---@field failed_ms integer? Cluster time of the first of the consecutive failures.
 ---@field error string? Public text of the last error, once the failures span ERROR_AFTER_MS.
+---@field backoff timer.Backoff? Present while the last call has failed.
+---@field work string? Title of the work that has written the state.
+---@field lease_id integer? The `clock_lease` of that timer.
+---@field app_version integer? Version of that app, if it is deployed.
+
+---@class timer.Backoff The consecutive failed calls of one version of the app.
+---@field app_version integer?
+---@field count integer
+---@field last_ms integer Cluster time of the last failure.
 
 ---@class timer.Record
+---@field name string
 ---@field key string
 ---@field fn function The timer's function, at whose line a failure is reported.
 ---@field holder mk.Holder The work of the timer.
+---@field work string Title of that work.
 ---@field clock_lease lease.Lease? See preserve_cluster_time().
 ---@field task mk.Task The timer's task.
 ---@field state timer.State
@@ -34,11 +49,11 @@ local _, ERROR_AFTER_MS = core.health.retry_times(1)
 local Record = {}
 Record.__index = Record
 
--- Returns the result of request() once it has succeeded.
+-- Returns the result of request(self) once it has succeeded.
 local function repeat_request(self, request)
   local since_ms = core.now_ms()
   while true do
-    local result, err = request()
+    local result, err = request(self)
     if not err then
       callback.clear()
       return result
@@ -49,9 +64,13 @@ local function repeat_request(self, request)
   end
 end
 
-local function write(self, value)
+local function write(self)
+  local state = self.state
+  state.work = self.work
+  state.lease_id = self.clock_lease.id
+  state.app_version = core.info().app_version
   -- `reserve` lets the write use the part of the quota that is set aside for bookkeeping.
-  return kv.set(self.key, value, { fence = self.holder, reserve = true })
+  return kv.set(self.key, state, { fence = self.holder, reserve = true })
 end
 
 -- Returns the timer.State in a value of the key, or nil if the value is missing or invalid.
@@ -83,13 +102,27 @@ local function set_state(self, state)
   self.reporter = state.error and core.spawn_shared(report, self)
 end
 
---- Stores the cluster time from which the next interval counts, and ends any failure.
-function Record:store(time_ms)
+--- Like store(), but makes only one attempt.
+function Record:try_store(time_ms)
   self.has_failed = false
   set_state(self, { time_ms = time_ms })
+  return write(self)
+end
+
+--- Stores the cluster time from which the next interval counts, and ends any failure.
+function Record:store(time_ms)
   repeat_request(self, function()
-    return write(self, time_ms)
+    return self:try_store(time_ms)
   end)
+end
+
+-- Returns the timer.Backoff that applies to the app's current version, or nil.
+local function find_backoff(self)
+  local backoff = self.state.backoff
+  if backoff and backoff.app_version == core.info().app_version then
+    return backoff
+  end
+  return nil
 end
 
 --- Records a failed call with the public text of its error. The write is not repeated, because that would
@@ -100,23 +133,43 @@ function Record:store_failure(text)
   if now_ms - state.failed_ms >= ERROR_AFTER_MS then
     state.error = text
   end
+  local earlier = find_backoff(self)
+  state.backoff = {
+    app_version = core.info().app_version,
+    count = earlier and earlier.count + 1 or 1,
+    last_ms = now_ms,
+  }
   self.has_failed = true
   set_state(self, state)
-  write(self, state)
+  write(self)
 end
 
 --- Returns the time that has passed of the current interval. Creates the record if there is none.
+--- Call preserve_cluster_time() first.
 function Record:open()
   local state = decode(repeat_request(self, function()
     return kv.get(self.key)
   end))
-  local now_ms = core.cluster_time_ms()
-  if state then
-    set_state(self, state)
-  else
-    self:store(now_ms)
+  set_state(self, state or { time_ms = core.cluster_time_ms() })
+  -- An existing record is written too, so that other work with this timer's name notices it.
+  local written = repeat_request(self, write)
+  core.spawn(watch_sharing, self, written.version + 1)
+  return math.max(0, core.cluster_time_ms() - self.state.time_ms)
+end
+
+--- Waits until a failed call may be repeated. The delay doubles with each failure, up to max_ms.
+function Record:back_off(max_ms)
+  local backoff = find_backoff(self)
+  if not backoff then
+    return
   end
-  return math.max(0, now_ms - self.state.time_ms)
+  local delay_ms = math.min(max_ms, BACKOFF_MIN_MS * 2 ^ (backoff.count - 1))
+  local elapsed_ms = math.max(0, core.cluster_time_ms() - backoff.last_ms)
+  local until_ms = core.now_ms() + delay_ms - elapsed_ms
+  -- A deployment of new settings can change the version without restarting the work.
+  while core.now_ms() < until_ms and find_backoff(self) do
+    core.sleep_until(math.min(until_ms, core.now_ms() + RETRY_MS))
+  end
 end
 
 --- Keeps a restart of the whole cluster from setting cluster time back. An idle cluster saves that time only
@@ -134,8 +187,15 @@ function Record:__close()
 end
 
 --- Returns the record of a timer with this name. Declare it with <close> in the timer's task.
+---@param work timer.Work
 ---@return timer.Record
-return function(name, fn, holder)
-  local key = ("mk.timer/%s/%s"):format(core.info().app, name)
-  return setmetatable({ key = key, fn = fn, holder = holder, task = core.current() }, Record)
+return function(name, fn, work)
+  return setmetatable({
+    name = name,
+    key = ("mk.timer/%s/%s"):format(core.info().app, name),
+    fn = fn,
+    holder = work.holder,
+    work = work.title,
+    task = core.current(),
+  }, Record)
 end
