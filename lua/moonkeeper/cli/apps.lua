@@ -149,7 +149,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the settings, e
       {
         "purge",
         false,
-        "also delete the stored versions, and the output, traces and hook positions",
+        "also delete the stored versions, and the output, traces, hook positions and timers",
       },
     },
   },

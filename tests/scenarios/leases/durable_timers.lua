@@ -481,3 +481,53 @@ t.it("keeps its due time in renamed work, from the key of release 0.10 [slow]", 
   run_until_second(85)
   expect_calls { 40, 80 }
 end, LONG)
+
+-- ---- purging ------------------------------------------------------------------------------------
+
+local function count_keys()
+  return #t.ok(c:query("kv", "list", { prefix = "mk.timer/", limit = 1000 })).items
+end
+
+t.it("keeps its key until its app is purged [slow]", function()
+  local _ <close> = start("singleton", 3600)
+  for i = 1, 250 do
+    t.ok(c:propose("kv", "set", { key = "mk.timer/app/old" .. i, value = 1 }))
+  end
+  t.ok(c:propose("kv", "set", { key = "mk.timer/app2/digest", value = 1 }))
+  local of_local_app = { time_ms = 1, work = "singleton x" }
+  t.ok(c:propose("kv", "set", { key = "mk.timer/app/local", value = of_local_app }))
+  t.ok(c:propose("mk.apps", "remove", { name = "app", keep = true }))
+  c:run_for(5000)
+  t.eq(count_keys(), 253)
+  t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+  c:run_for(5000)
+  t.eq(count_keys(), 2)
+end, LONG)
+
+t.it("starts afresh if its app is purged and deployed again at once [slow]", function()
+  local _ <close> = start("singleton", 40)
+  local absent = c:wait_leader().id % 3 + 1
+  run_until_second(20)
+  c:stop(absent)
+  run_until_second(30)
+  t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+  deploy("singleton", 40)
+  run_until_second(45)
+  c:restart(absent) -- This node must not delete the new key.
+  run_until_second(55)
+  deploy("while_leader", 40)
+  run_until_second(90)
+  expect_calls({ 70 }, 5)
+end, LONG)
+
+t.it("starts afresh if its app is deployed again while the purged one stops [slow]", function()
+  local _ <close> = start("singleton", 40, { n = 1 })
+  local source = TIMER:format("singleton", 40000, "digest")
+    .. "mk.task.spawn(function() mk.task.defer(function() mk.task.sleep(1000) end) idle() end)"
+  t.ok(c:deploy("app", SOURCE, { config = { source = source }, trial_ms = 0 }))
+  run_until_second(30)
+  t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+  deploy("singleton", 40)
+  run_until_second(90)
+  expect_calls { 70 }
+end, LONG)

@@ -12,6 +12,7 @@ local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.manager.job_output"
 local kept_files = require "moonkeeper.apps.manager.kept_files"
 local purge = require "moonkeeper.apps.manager.purge"
+local timer_keys = require "moonkeeper.apps.manager.timer_keys"
 
 local FILE = ".mk-hook-starts"
 
@@ -79,14 +80,15 @@ end
 ---
 --- If the app has a record, it was deployed and has been purged. The record is deleted after the app's other
 --- data, so that a restart repeats an interrupted purge.
-function hook_starts.forget(name)
+---@param next_index integer A log index before which the app was not deployed again.
+function hook_starts.forget(name, next_index)
   local record = state and state.apps[name]
   if not record then
     -- Deletes the app's unused positions.
     host.retire_positions(name)
     return true
   end
-  if not purge(name) then
+  if not purge(name) or not timer_keys.discard(name, next_index) then
     return false
   end
   if state.apps[name] == record then -- The app may have been deployed again in the meantime.
@@ -151,6 +153,11 @@ function hook_starts.find(name, version)
     return nil
   end
   if state.apps[name] and was_purged(state.apps[name], history) then
+    -- Once version 1 is gone, an older record of a timer may belong to the new app.
+    local oldest = history.versions[1]
+    if oldest.version == 1 and not timer_keys.discard(name, oldest.id) then
+      return nil
+    end
     purge(name) -- The new app does not wait for the files, because the disk may be failing.
     job_output.discard(name)
     state.apps[name] = nil

@@ -99,6 +99,7 @@ end
 -- Retires or forgets the idle positions of an app that is absent or has registered all of its hooks. Returns
 -- false if this must be tried again.
 local function review_app(name, serial)
+  local next_index = core.next_index() -- The query reflects all entries before this one.
   local history, err = core.request(
     "query",
     "mk.apps",
@@ -118,7 +119,7 @@ local function review_app(name, serial)
     if may_return then
       return true
     end
-    return hook_starts.forget(name)
+    return hook_starts.forget(name, next_index)
   end
   if app.state ~= "running" or app.has_unsaved_hooks then
     return false
