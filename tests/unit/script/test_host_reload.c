@@ -609,7 +609,7 @@ static void active_calls_delay_reload_at_most_two_seconds(void **state)
     run_for(&f, 10);
     assert_logged(&f, "anew");
     assert_int_equal(a.count, 0);
-    run_for(&f, 400); /* time for cleanup */
+    run_for(&f, 410); /* time for cleanup, and the CPU time of the new version */
     assert_reply(&a, "app reloaded 2;");
     assert_logged(&f, "left");
     assert_not_logged(&f, "finished");
