@@ -29,6 +29,13 @@ function Reports:forbid_errors()
   self.has_cause = false
 end
 
+--- Declares that the cause of a reported outage is gone. Its error can then end before the work has
+--- started, so the work gets its full time again.
+function Reports:restart_clocks()
+  self.down_since_ms = {}
+  self.unreported = {}
+end
+
 -- Returns the programs that should run and do not, and the files whose hooks cannot write them.
 function Reports:list_down()
   local is_running = {}

@@ -365,6 +365,7 @@ local function correct_if_broken(app)
   end
   oracle:wait_reported(list_current())
   c:run_for(Reports.OUTAGE_MS)
+  reports:restart_clocks()
   pick { update, roll_back }(app)
   if app.current == version then
     t.fail "the correction of a broken version was rejected"
@@ -394,6 +395,7 @@ local function restart_alone()
   oracle.elections = oracle.elections + 2
   local members = oracle:list_members()
   lone_start.check(oracle, members, pick(members))
+  reports:restart_clocks()
   command("remove", { name = lone_start.APP })
 end
 
