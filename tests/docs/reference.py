@@ -345,6 +345,7 @@ def with_error_codes(source, rows):
 def signatures(classes, functions, events):
     """Returns lint/signatures.lua."""
     objects = {path.split(":")[0] for path in functions if ":" in path}
+    views = "mk.Info", "mk.Status"
 
     def table(items):
         return "{ " + ", ".join(items) + " }" if items else "{}"
@@ -387,7 +388,7 @@ def signatures(classes, functions, events):
         result = take_type(declaration.returns[0])[0] if declaration.returns else ""
         if value(result) != "{}":
             facts.append(f"result = {value(result)}")
-        elif result.startswith(("mk.HttpResponse", "mk.RunResult", "{code: ")):
+        elif result.startswith(("mk.HttpResponse", "mk.RunResult", "{code: ")) or result in views:
             facts.append(f"result_fields = {strings(fields_of(result, classes))}")
         if declaration.is_async:
             facts.append("is_async = true")

@@ -24,7 +24,7 @@ local walk = require "moonkeeper.runtime.lint.walker"
 --   options          the accepted options, by the position of the argument
 --   callbacks        the values of a callback's parameters, by the position of the argument
 --   result           the value of the first result
---   result_fields    its fields, if it is the outcome of a program or request
+--   result_fields    its fields, if it describes the node or the outcome of a program or request
 --   response_fields  the fields of the response that a route's handler returns
 --   is_async         true if the function can wait
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"

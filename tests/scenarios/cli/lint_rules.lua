@@ -1,5 +1,6 @@
 -- The static check of scripts (lua/moonkeeper/runtime/lint.lua). tests/real covers `moonkeeper lint`.
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
 
@@ -573,6 +574,34 @@ local r = { fields = {} } r.fields[name] = rule print(mk.config.declare { a = r 
 local schema = {} schema[name] = rule local other = mk.config.declare(schema) print(other.prot)
 ]],
 })
+
+check_forms(
+  "lint warns about a field that the node's information never has",
+  "the result of mk[%w.]+ has no field",
+  {
+    warned = [[
+if mk.info().is_leader then f() end
+local info = mk.info() mk.timer.every(100, function() print(info.id, info.node_id) end)
+local raft = mk.raft local status = raft.status() print(not status.is_leader and status.term)
+local get = mk.raft.status print(get().leader)
+]],
+    correct = [[
+local i = mk.info() print(i.id, i.addr, i.app_version, i.simulated, i[name], i.addr:upper())
+local s = mk.raft.status() print(s.role, s.leader_id, s.leader_addr, s.peers[1].is_leader)
+local info = mk.info() info.is_leader = mk.raft.is_leader() print(info.is_leader)
+local info = mk.info() info = other print(info.is_leader)
+]],
+  }
+)
+
+t.it("lint knows each field that mk.info and mk.raft.status return", function()
+  local signatures = require "moonkeeper.runtime.lint.signatures"
+  for path, result in pairs { ["mk.info"] = core.info(), ["mk.raft.status"] = core.status() } do
+    for name in pairs(result) do
+      t.ok(names.is_one_of(name, signatures[path].result_fields), name)
+    end
+  end
+end)
 
 t.it("lint keeps a bounded number of calls in memory", function()
   local script = 'local mk = require "moonkeeper" %s mk.timer.every(5, f)'

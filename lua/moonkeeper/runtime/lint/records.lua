@@ -1,5 +1,6 @@
--- The warnings about unknown fields of plain tables: events, settings, the outcomes of programs and HTTP
--- requests, and the responses of routes. Such a field is nil or is ignored, so it never causes an error.
+-- The warnings about unknown fields of plain tables: events, settings, the results of API
+-- functions, and the responses of routes. Such a field is nil or is ignored, so it never causes an
+-- error.
 --
 -- The result of mk.config.declare is a lint.Record with the field `schema`, which is the call's argument.
 local core = require "moonkeeper.core"
@@ -68,7 +69,11 @@ end
 
 local function check_reads(file, record, title, known)
   for _, read in ipairs(list_unknown_reads(record, known, file.assigned_fields)) do
-    file.warn(read.at, UNKNOWN_FIELD:format(title, read.name, table.concat(known, ", ")))
+    local message = UNKNOWN_FIELD:format(title, read.name, table.concat(known, ", "))
+    if read.name == "is_leader" then
+      message = message .. "; for work on the leader, use mk.while_leader"
+    end
+    file.warn(read.at, message)
   end
 end
 
