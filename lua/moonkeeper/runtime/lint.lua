@@ -325,6 +325,10 @@ function rules.bind(value, variable)
   if variable.is_assigned then
     return { get = value.get }
   end
+  -- The uses of an alias count for its record, so the mention that creates the alias does not.
+  if value.reads and value.uses > 0 then
+    value.uses = value.uses - 1
+  end
   -- lint/calls.lua treats a result as discarded if its variable is never used. A script that means to leave
   -- it unused names the variable "_" or closes it.
   if value.call and variable.name ~= "_" and not variable.is_closed then

@@ -603,6 +603,38 @@ t.it("lint knows each field that mk.info and mk.raft.status return", function()
   end
 end)
 
+check_forms("lint warns about a list that is read like one change", "this function receives a", {
+  template = "local function send(c) print(c.key) end local M = {} %s",
+  warned = [[
+mk.kv.subscribe("a", "a/", function(change) if change.type == "set" then f(change.key) end end)
+mk.kv.subscribe("a", "a/", function(change, lead) f(change.value.id, lead:is_valid()) end)
+local kv = mk.kv kv.subscribe("a", "a/", send, { batch = 1 })
+mk.kv.subscribe("a", "a/", send) mk.kv.subscribe("b", "b/", send)
+function M.handle(change) f(change.key) end mk.kv.subscribe("a", "a/", M.handle)
+mk.kv.subscribe("a", "a/", function(change) local c = change f(c.key) end)
+mk.kv.subscribe("a", "a/", function(change) return send(change) end)
+mk.kv.subscribe("a", "a/", function(change) if change.key then assert(pcall(send, change)) end end)
+function M:send(c) f(c.key) end mk.kv.subscribe("a", "a/", function(change) M:send(change) end)
+mk.on("commit", function(ev) f(ev.args.key) end, { batch = 100 })
+local options = { name = "a", batch = size } mk.on("commit", function(ev) f(ev.cmd) end, options)
+]],
+  correct = [[
+mk.kv.subscribe("a", "a/", function(list) for _, c in ipairs(list) do f(c.key) end end)
+mk.kv.subscribe("a", "a/", function(list) for i = 1, list.n or #list do f(list[i].key) end end)
+mk.kv.subscribe("a", "a/", function(list) local all = list f(list.n, all[1]) end)
+mk.kv.subscribe("a", "a/", function(list) local all = list all = g(all) f(list.n) end)
+mk.kv.subscribe("a", "a/", function(list) return mk.task.map(list, 4, send) end)
+mk.kv.subscribe("a", "a/", function(list) list = list[1] f(list.key) end, { batch = 1 })
+mk.kv.subscribe("a", "a/", function() f() end) mk.kv.subscribe("b", "b/", f) mk.kv.subscribe()
+mk.kv.subscribe("a", "a/", function(_, lead) f(lead.token) end)
+local function all(list) f(#list) end mk.kv.subscribe("a", "a/", function(l) f(l.n) all(l) end)
+function M.all(self, l) f(self.url, l) end mk.kv.subscribe("a", "a/", function(l) M:all(l) end)
+local function again(list) again(list) end mk.kv.subscribe("a", "a/", again)
+mk.on("commit", function(ev) f(ev.cmd) end, { batch = nil })
+mk.on("commit", function(ev) f(ev.cmd) end, options)
+]],
+})
+
 t.it("lint keeps a bounded number of calls in memory", function()
   local script = 'local mk = require "moonkeeper" %s mk.timer.every(5, f)'
   t.match(lint(script:format(("mk.info() "):rep(2998)), true), "the interval is only 5 ms")

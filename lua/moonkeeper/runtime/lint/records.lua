@@ -1,4 +1,4 @@
--- The warnings about unknown fields of plain tables: events, settings, the results of API
+-- The warnings about unknown fields of plain tables: events, batches, settings, the results of API
 -- functions, and the responses of routes. Such a field is nil or is ignored, so it never causes an
 -- error.
 --
@@ -13,6 +13,8 @@ local find_key = operators.find_key
 local UNKNOWN_FIELD = "%s has no field '%s'; its fields are %s"
 local UNDECLARED_SETTING = "the setting '%s' is not declared, so it is always nil; %s"
 local IGNORED_FIELD = "the field '%s' of a route's response is ignored; %s"
+local LIST_AS_RECORD = "this function receives a list of %s, which has no field '%s'; "
+  .. "loop over the list with ipairs, or every batch is acknowledged unseen"
 
 ---@class records.File The state of the check of one file.
 ---@field assigned_fields table<string, true> The names of the fields that the file assigns in any table.
@@ -107,6 +109,63 @@ local function check_hook(file, hook, events)
   end
   local title = "the event " .. table.concat(events, " or ")
   check_reads(file, hook.parameter, title, names.sorted_keys(is_known))
+end
+
+-- Batches -----------------------------------------------------------------------------------------
+
+-- Returns the function to which a call has lists delivered, and a word for their elements, or nil.
+local function find_batch_handler(call)
+  local arguments = call.arguments
+  if call.path == "mk.kv.subscribe" then
+    return arguments[3], "changes"
+  end
+  local is_commit_hook = call.path == "mk.on" and arguments[1] and arguments[1].string == "commit"
+  local batch = is_commit_hook and find_key(arguments[3], "batch")
+  if batch and not batch.is_nil then
+    return arguments[2], "events"
+  end
+end
+
+-- Returns true if a call passes `value` to the first parameter of a function of the file.
+local function passes_on(call, value)
+  local position = (call.runner.position or 0) + 1
+  return call.target
+    and call.arguments[position] == value
+    and not call.target.is_method == not call.arguments.is_method
+end
+
+-- Returns the first field that a function reads from its parameter, also in the functions to which
+-- it passes the parameter. Returns nil if there is none, or if the parameter has any other use.
+local function find_only_field_read(handler)
+  local first_read
+  local reached, is_listed = { handler }, { [handler] = true }
+  for _, fn in ipairs(reached) do -- The list grows during the loop.
+    core.reset_budget()
+    local parameter = fn.parameter
+    local other_uses = parameter.uses - #parameter.reads
+    for _, call in ipairs(fn.calls or {}) do
+      if passes_on(call, parameter) then
+        other_uses = other_uses - 1
+        if not is_listed[call.target] then
+          is_listed[call.target] = true
+          table.insert(reached, call.target)
+        end
+      end
+    end
+    if other_uses > 0 then
+      return nil
+    end
+    first_read = first_read or parameter.reads[1]
+  end
+  return first_read
+end
+
+local function check_batch_handler(file, call)
+  local handler, elements = find_batch_handler(call)
+  local read = handler and handler.parameter and find_only_field_read(handler)
+  if read then
+    file.warn(read.at, LIST_AS_RECORD:format(elements, read.name))
+  end
 end
 
 -- Settings ----------------------------------------------------------------------------------------
@@ -213,6 +272,7 @@ function records.check(calls, assigned_fields, warn)
   local schema = find_schema(calls)
   for _, call in ipairs(calls) do
     core.reset_budget()
+    check_batch_handler(file, call)
     local first = call.arguments[1] or {}
     if call.path == "mk.config.declare" then
       check_settings(file, call.record, first, "")

@@ -31,11 +31,14 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field bind fun(value: table, variable: lint.Variable): table Returns the value of a new variable.
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
----@field close_call fun(callee: table, arguments: table[], at: integer, scope: lint.Scope): table?
+---@field close_call fun(callee: table, args: lint.Arguments, at: integer, scope: lint.Scope): table?
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
 ---@field test fun(value: table): table? Receives a condition, and returns what is known about its truth.
 ---@field read fun(value: table) Receives the `t` of `t[key]`.
 ---@field operate fun(operator: string, left: table, right: table?): table? Returns the result of an operator.
+
+---@class lint.Arguments: { [integer]: table }
+---@field is_method boolean? True if the call has the form `a:b()`. The list omits `a`.
 
 ---@class lint.Variable A local variable.
 ---@field name string
@@ -58,6 +61,7 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field can_return boolean? True once the walk has passed a return statement.
 ---@field loops lint.Loop[]
 ---@field parameter lint.Record
+---@field is_method boolean? True if an implicit `self` precedes that parameter.
 ---@field uses integer
 
 ---@class lint.Record A value whose field accesses the walker lists.
@@ -234,12 +238,16 @@ function Walker:find_function(key)
 end
 
 -- Returns the lint.Function. `known` has what the caller knows about it, in these optional fields:
---   parameters  The values of the parameters. By default, only the first is known, as a lint.Record.
+--   parameters  The values of the parameters. If the first is unknown, it becomes a lint.Record.
 --   is_method   True if the function has the implicit parameter `self`.
 --   fn          The lint.Function, if it exists already.
 function Walker:function_body(known)
   local result = known.fn or self.functions[self.at] or new_function(self.at)
-  local parameters = known.parameters or { result.parameter }
+  local parameters = { table.unpack(known.parameters or {}) }
+  if not next(parameters[1] or UNKNOWN) then
+    parameters[1] = result.parameter
+  end
+  result.is_method = known.is_method
   self.scope = { variables = {}, outer = self.scope, fn = result, condition = TRUE }
   if known.is_method then
     self:declare { name = "self", at = self.at }
@@ -298,7 +306,7 @@ function Walker:expression_list(callbacks)
   return values
 end
 
-function Walker:call(callee)
+function Walker:call(callee, is_method)
   local at = self.at
   local callbacks = self.rules.open_call(callee)
   local arguments = {}
@@ -310,6 +318,7 @@ function Walker:call(callee)
   else
     arguments[1] = self:operand()
   end
+  arguments.is_method = is_method
   return self.rules.close_call(callee, arguments, at, self.scope) or UNKNOWN
 end
 
@@ -320,6 +329,7 @@ end
 ---@field is_variable boolean? True if it is only a name.
 ---@field declared lint.Variable? The local variable of that name.
 ---@field field string? The name of the last field, if that is a constant.
+---@field is_method boolean? True if a colon precedes that name.
 ---@field read lint.Record? The access to that field, if its owner is a record.
 
 local function count_use(value)
@@ -348,6 +358,7 @@ function Walker:field(owner, owner_target)
   self:take()
   local name, at = self:take()
   local target = { field = name, key = owner_target.key and owner_target.key .. "." .. name }
+  target.is_method = is_method
   if is_record(owner) then
     target.read = { name = name, at = at, uses = 0, reads = {} }
     table.insert(owner.reads, target.read)
@@ -380,7 +391,7 @@ function Walker:suffixed_expression()
       target = { field = self:expression().string }
       self:take() -- ]
     elseif ARGUMENTS[self.kind] then
-      value = self:call(value)
+      value = self:call(value, target.is_method)
       target = {}
     else
       return value, target
