@@ -31,6 +31,7 @@ local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
 local containers = is_strict and require "moonkeeper.work.containers"
 local calls = is_strict and require "moonkeeper.runtime.lint.calls"
 local defaults = is_strict and require "moonkeeper.runtime.lint.defaults"
+local leadership = is_strict and require "moonkeeper.runtime.lint.leadership"
 local operators = is_strict and require "moonkeeper.runtime.lint.operators"
 local records = is_strict and require "moonkeeper.runtime.lint.records"
 
@@ -88,6 +89,7 @@ local STARTS_EXCLUSIVE_WORK = {
 --   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that table;
 --                          `is_require` marks the direct result of require "moonkeeper"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
+--   { is_foreign }         another module, or a value that comes from one
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
 --   { map }                the results or the errors of mk.task.map, which share `map`, a table
@@ -262,6 +264,12 @@ function rules.test(value)
   end
 end
 
+function rules.assume(condition, value, is_true)
+  if is_strict then
+    return operators.assume(condition, value, is_true)
+  end
+end
+
 -- Receives a value that the script uses as a table.
 function rules.read(value)
   local is_map_result = value.second ~= nil
@@ -356,6 +364,9 @@ function rules.index(value, name, at, is_method)
   -- Tasks are often kept in a list, whose elements are unknown.
   if is_method and name == "join" and usage.has_tasks then
     return { path = "mk.Task:join" }
+  end
+  if value.is_foreign then
+    return { is_foreign = true }
   end
   -- A node does not check the form require("moonkeeper").name.
   local is_covered = is_strict or not value.is_require
@@ -453,8 +464,8 @@ local function describe_result(call, signature)
   result.call = call
   result.class = signature.result and signature.result.class
   result.get = defaults.describe_result(call)
-  result.is_node_info = callee.path == "mk.info"
-  result.leads_if_true = callee.path == "mk.raft.is_leader"
+  result.is_foreign = callee.is_foreign or callee.builtin == "require"
+  operators.describe_result(result, call)
   if callee.path == "mk.config.get" and arguments[2] then
     result.number = arguments[2].number -- the default
   end
@@ -481,7 +492,7 @@ function rules.close_call(callee, arguments, at, scope)
     rules.read(argument)
   end
   -- Only a function of the file has `returns`.
-  local is_known = callee.path or callee.builtin or callee.returns
+  local is_known = callee.path or callee.builtin or callee.returns or callee.is_foreign
   if not is_known then
     return nil
   end
@@ -523,6 +534,7 @@ local function report_warnings(path, text)
   warn_about_containers()
   defaults.check(usage.calls, warn)
   calls.check(usage.calls, warn)
+  leadership.check(usage.calls, warn)
   records.check(usage.calls, assigned.fields, warn)
   for _, at in ipairs(names.sorted_keys(warnings)) do
     core.reset_budget()

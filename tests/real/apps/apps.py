@@ -259,18 +259,27 @@ class Apps(unittest.TestCase):
             self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("1 members", moonkeeper("lint", script).stderr)
 
-    def test_ignored_outcome_causes_one_warning(self):
+    def test_each_likely_mistake_causes_one_warning(self):
         self.create(n=1)
         self.start()
-        script = self.write(
-            "careless.lua", "local mk = require 'moonkeeper'\nmk.exec.run { 'false' }"
-        )
+        mistakes = {
+            "mk.exec.run { 'false' }": "the outcome of mk.exec.run is ignored",
+            "if mk.raft.is_leader() then mk.task.spawn(print) end": "use mk.while_leader",
+            "mk.on('commit', function() if mk.raft.is_leader() then mk.kv.delete 'a' end end)": (
+                "use mk.kv.subscribe"
+            ),
+            "mk.kv.subscribe('a', 'a/', function(c) print(c.key) end)": "loop over the list",
+            "print(mk.info().is_leader)": "its fields are id, .*use mk.while_leader",
+        }
+        lines = "local mk = require 'moonkeeper'", *mistakes
+        script = self.write("careless.lua", "\n".join(lines))
         deploy = ("apps", "deploy", "careless", script, "--trial", "0", "-e", self.node.address())
         for command in ("lint", script), deploy:
             done = moonkeeper(*command)
             self.assertEqual(done.returncode, 0, done.stderr)
-            warning = "careless.lua:2: the outcome of mk.exec.run is ignored"
-            self.assertEqual(done.stderr.count(warning), 1, done.stderr)
+            for line, pattern in enumerate(mistakes.values(), 2):
+                found = re.findall(f"careless.lua:{line}: .*{pattern}", done.stderr)
+                self.assertEqual(len(found), 1, done.stderr)
 
     def test_commit_filter_that_names_no_command_causes_a_warning(self):
         self.create(n=1)

@@ -359,6 +359,7 @@ if ev.is_self or a then start() end
 if not ev.is_self and a then return end start()
 if not ev.is_self then if a then return end end start()
 if ev.leader_id == other then start() end
+local function visit(member) if member.role == "leader" then start() end end visit(a)
 for _, member in ipairs(members) do if member.is_self then start() end end
 ]],
 })
@@ -632,6 +633,90 @@ function M.all(self, l) f(self.url, l) end mk.kv.subscribe("a", "a/", function(l
 local function again(list) again(list) end mk.kv.subscribe("a", "a/", again)
 mk.on("commit", function(ev) f(ev.cmd) end, { batch = nil })
 mk.on("commit", function(ev) f(ev.cmd) end, options)
+]],
+})
+
+local ACTS = [[local function post() mk.http.post("u", { check = true }) end ]]
+  .. [[local function start() mk.timer.every(100, f) end local other = require "other" ]]
+
+check_forms("lint warns if the main chunk tests the leadership", "the main chunk tests the", {
+  template = ACTS .. "%s",
+  warned = [[
+if mk.raft.is_leader() then mk.timer.every(100, f) mk.task.spawn(f) end
+if not mk.raft.is_leader() then return end start()
+local raft = mk.raft if a and raft.is_leader() == true then post() end
+local test = mk.raft.is_leader local leads = test() if not leads then print() else start() end
+local follows = not mk.raft.is_leader() if follows or a then return end mk.on("commit", f)
+local timer = mk.raft.is_leader() and mk.timer.every(100, f)
+local _ = not mk.raft.is_leader() or start()
+if not mk.raft.is_leader() then start() end
+while mk.raft.is_leader() do post() end
+for _, job in ipairs(jobs) do if mk.raft.is_leader() then start() end end
+local leads = mk.raft.is_leader() mk.timer.every(100, function() if leads then post() end end)
+local function leads() return mk.raft.is_leader() end if leads() then start() end
+if mk.raft.status().role == "leader" then start() end
+if mk.raft.status().leader_id == mk.info().id then start() end
+if mk.raft.is_leader() then other.start() end
+if mk.raft.is_leader() then require "worker" end
+if mk.raft.is_leader() then keep(mk.task.spawn(other.run)) end
+local set = mk.kv.set if mk.raft.is_leader() then set "a" end mk.on("reload", function() set() end)
+if mk.raft.is_leader() then mk.timer.every(100, post) post() end
+if mk.raft.is_leader() then mk.timer.every(100, post) end mk.on("reload", post)
+local leads = mk.raft.is_leader() mk.on("commit", function() if leads then post() end end)
+if mk.raft.is_leader() then pcall(mk.exec.spawn, { "a" }) end
+if mk.raft.is_leader() then start() end mk.on("leader_elected", function() print() end)
+if mk.raft.is_leader() then mk.on("commit", function() post() end) post() end
+]],
+  correct = [[
+mk.log.info("loaded", { leads = mk.raft.is_leader() }) start()
+if mk.raft.is_leader() then mk.log.info(other.format(mk.kv.get "a")) print() end start()
+if mk.raft.is_leader() then print() end if false then start() end
+local role = mk.raft.is_leader() and "leader" or "follower" start()
+if mk.raft.is_leader() or a then start() end
+mk.timer.every(100, function() if mk.raft.is_leader() then post() end end)
+while true do if mk.raft.is_leader() then post() end mk.task.sleep(100) end
+while a do for _ = 1, 2 do if mk.raft.is_leader() then start() end end mk.task.sleep(100) end
+local leads = mk.raft.is_leader() function set(x) leads = x end if leads then start() end
+if mk.raft.is_leader() then post() end mk.on("leader_ready", function() post() end)
+if mk.raft.status().leader_id then start() end
+if mk.raft.status().role == "learner" then return end start()
+local function again() again() end if mk.raft.is_leader() then again() end
+]],
+})
+
+check_forms("lint warns if a commit hook acts only on the leader", "this commit hook acts only", {
+  template = ACTS .. 'local function hook(ev) %s end mk.on("commit", hook)',
+  warned = [[
+if not mk.raft.is_leader() then return end mk.kv.set("a", 1) post()
+if ev.cmd == "set" and mk.raft.is_leader() then post() end
+local raft = mk.raft local leads = raft.is_leader() if not leads or a then return end post()
+mk.log.debug(mk.kv.get "a") if mk.raft.is_leader() == false then print() else post() end
+return mk.raft.is_leader() and post()
+local function send() if mk.raft.is_leader() then post() end end send()
+local function follows() return not mk.raft.is_leader() end if follows() then return end post()
+if mk.raft.status().role ~= "leader" then return end post()
+if mk.raft.is_leader() then mk.task.spawn(post) end
+if mk.raft.is_leader() then mk.task.spawn(f) end
+mk.task.spawn(function() if mk.raft.is_leader() then post() end end)
+if mk.raft.is_leader() then assert(other.connect():send(ev)) end
+if mk.raft.is_leader() then return other.send(ev) end
+assert(mk.task.map(ev.args, 2, function() if mk.raft.is_leader() then post() end end))
+]],
+  correct = [[
+post()
+if mk.raft.is_leader() then mk.log.info "a" end post()
+cache[ev.index] = true if mk.raft.is_leader() then mk.metrics.counter("a"):add(1) end
+if mk.raft.is_leader() then mk.task.event():set() end
+if mk.raft.is_leader() then post() else mk.fs.append("a", "b") end
+mk.fs.append("a", "b") if mk.raft.is_leader() then post() end
+if mk.raft.is_leader() then return end post()
+if mk.raft.is_leader() or a then post() end
+if ev.args.is_self or ev.args.to == "leader" or ev.args.role == "leader" then post() end
+if mk.raft.is_leader() then print() end if ev.args.is_self then post() end
+if ev.args.is_self then post() end if mk.raft.is_leader() then post() end
+if false then post() end
+if not mk.raft.is_leader() then goto skip end print() ::skip:: post()
+if mk.raft.is_leader() then hook(ev) end
 ]],
 })
 

@@ -40,7 +40,7 @@ local RUNNERS = {
 }
 local NO_RUNNER = {}
 
----@class lint.Call A call of the API, of a built-in function or of a function of the file.
+---@class lint.Call A call of the API, of a built-in function, of the file or of another module.
 ---@field callee table
 ---@field path string? The name of the API function or built-in function.
 ---@field arguments table[]
@@ -48,7 +48,9 @@ local NO_RUNNER = {}
 ---@field runner table The entry in RUNNERS, or an empty table.
 ---@field target lint.Function? The function of the file that the call runs, directly or as a callback.
 ---@field loop lint.Loop?
----@field is_on_leader boolean? True if the conditions before the call show that this node is the leader.
+---@field is_in_chunk boolean? True if the call is outside any function.
+---@field role "leader"|"follower"|nil This node's role, if the conditions before the call show it.
+---@field role_test lint.Call? The call on which those conditions depend.
 ---@field is_certain boolean True if every run of the enclosing function makes the call.
 ---@field is_discarded boolean? True if the call is a statement.
 ---@field get lint.Get? Set by lint/defaults.lua.
@@ -80,7 +82,9 @@ function calls.add(all, scope, callee, arguments, at)
     runner = runner,
     target = to_function(target),
     loop = scope.loop,
-    is_on_leader = operators.leads_if_true(scope.condition),
+    is_in_chunk = scope.fn.is_chunk,
+    role = operators.find_required_role(scope.condition),
+    role_test = scope.condition.role_test,
     is_certain = not scope.is_conditional and not scope.fn.can_return,
   }
   if #all < CALLS_MAX then
@@ -228,7 +232,7 @@ local function check_hook(hook, is_leader_only, warn)
       return
     end
     for _, call in ipairs(list_calls(fn)) do
-      local leads = is_on_leader or call.is_on_leader
+      local leads = is_on_leader or call.role == "leader"
       local is_discarded = is_unused(call) or (is_result_discarded and is_returned(fn, call))
       local work = leads and is_discarded and describe_endless_work(call)
       if work then
@@ -324,6 +328,9 @@ local function check_task(fn, has_waited, is_new, warn)
     has_waited = has_waited or can_wait(call)
   end
 end
+
+calls.can_wait = can_wait
+calls.is_returned = is_returned
 
 --- Calls warn(at, message) for each warning about the calls of a file.
 ---@param all lint.Call[]

@@ -34,6 +34,8 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field close_call fun(callee: table, args: lint.Arguments, at: integer, scope: lint.Scope): table?
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
 ---@field test fun(value: table): table? Receives a condition, and returns what is known about its truth.
+---@field assume fun(condition: table, value: table, is_true: boolean): table? Returns the condition
+--- that also requires `value` to be true, or to be false.
 ---@field read fun(value: table) Receives the `t` of `t[key]`.
 ---@field operate fun(operator: string, left: table, right: table?): table? Returns the result of an operator.
 
@@ -58,6 +60,7 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@class lint.Function
 ---@field at integer The position of its parameter list.
 ---@field returns table[] The first value of each of its return statements.
+---@field is_chunk boolean? True for the file itself.
 ---@field can_return boolean? True once the walk has passed a return statement.
 ---@field loops lint.Loop[]
 ---@field parameter lint.Record
@@ -423,6 +426,11 @@ function Walker:operate(operator, left, right)
   return self.rules.operate(operator, left, right) or UNKNOWN
 end
 
+-- Restricts the condition of the innermost scope to the case that `value` is true, or is false.
+function Walker:assume(value, is_true)
+  self.scope.condition = self.rules.assume(self.scope.condition, value, is_true) or UNKNOWN
+end
+
 -- `parameters` is passed on to operand().
 -- Stops at the first binary operator whose precedence is `limit` or lower. The operators .. and ^ are
 -- treated as left-associative, because no rule evaluates them.
@@ -438,7 +446,13 @@ function Walker:expression(parameters, limit)
   while (PRECEDENCE[self.kind] or 0) > (limit or 0) do
     operator = self.kind
     self:take()
-    value = self:operate(operator, value, self:expression(parameters, PRECEDENCE[operator]))
+    local condition = self.scope.condition
+    if operator == "and" or operator == "or" then -- The right operand is evaluated conditionally.
+      self:assume(value, operator == "and")
+    end
+    local right = self:expression(parameters, PRECEDENCE[operator])
+    self.scope.condition = condition
+    value = self:operate(operator, value, right)
   end
   return value
 end
@@ -580,6 +594,7 @@ end
 statements["::"] = function(self)
   self:set_exit(self:take(), false) -- A jump to this label stays in the enclosing loops.
   self:take() -- ::
+  self.scope.condition = UNKNOWN -- A jump can arrive under any condition.
 end
 
 statements["return"] = function(self)
@@ -599,7 +614,8 @@ statements["do"] = function(self)
 end
 
 statements["while"] = function(self)
-  self:open_loop(self:condition())
+  local loop = self:open_loop(self:condition())
+  self:assume(loop.condition, true)
   self:take() -- do
   self:block()
   self:close_scope()
@@ -704,6 +720,7 @@ return function(text, rules, assigned)
     found = { variables = {}, fields = {}, functions = {} },
     is_defined = {},
   }, Walker)
+  self.scope.fn.is_chunk = true
   -- A call can precede the definition, so these values exist before the walk fills them in.
   for _, at in pairs(self.assigned.functions) do
     self.functions[at] = new_function(at)
