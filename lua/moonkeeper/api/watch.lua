@@ -47,6 +47,9 @@ local open_watches = dispatcher.watches
 local is_readable = dispatcher.is_readable -- false while the change's log entry is still being dispatched
 local dequeue = queues.pop
 
+local END_REPORTS_MAX = 100
+local IGNORED_END = "watch:next has reported the end of this watch %d times (%s); "
+  .. "leave the loop unless the error is a timeout"
 local QUEUE_MAX = 4096
 local PAGE_KEYS_MAX = 1000
 local WAIT_MS = 60000
@@ -58,6 +61,7 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 ---@field prefix string
 ---@field owner userdata? Task whose end closes the watch.
 ---@field closed boolean?
+---@field end_reports integer Number of times that next() has reported the end of the watch.
 ---@field failure table|false Error that ends the watch.
 ---@field ready table Event that wakes the reader.
 ---@field must_retry boolean? True if the last request has failed with a temporary error.
@@ -607,6 +611,11 @@ function Watch:next(ms)
       end
     end
   end
+  -- An ended watch never waits, so a loop that takes the result for a timeout would spin forever.
+  if self.end_reports == END_REPORTS_MAX then
+    error(IGNORED_END:format(END_REPORTS_MAX, self.failure or "it was closed"), 2)
+  end
+  self.end_reports = self.end_reports + 1
   return nil, self.failure or nil -- The field is false if the watch was closed normally.
 end
 
@@ -776,6 +785,7 @@ local function open_watch(prefix, opts)
     prefix = prefix,
     queue = queues.new(),
     capacity = QUEUE_MAX,
+    end_reports = 0,
     failure = false,
     generation = generation,
     idle_from = false,

@@ -482,8 +482,9 @@ function mk.raft.snapshot(ms) end
 ---@operator call: mk.KvEvent?
 local Watch = {}
 -- Waits for the next event. Returns nil if the watch is closed, or nil and an error on timeout or
--- failure. For example, a change that needs more than a quarter of the script's memory fails with
--- `too_large`. A failure closes the watch and, in a `for` loop, is raised as an error.
+-- failure, such as `too_large` for a change that needs over a quarter of the script's memory. A
+-- failure closes the watch, and a `for` loop raises it. After 100 reports of the end, `next` raises
+-- an error.
 ---@async
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err

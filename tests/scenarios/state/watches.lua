@@ -31,6 +31,22 @@ t.describe("watches", function()
     return agree
   end
 
+  t.it("a loop that ignores the end of its watch fails instead of spinning", function(mode)
+    local c <close> = t.cluster { mode = mode, n = 1 }
+    c:start()
+    local result = t.ok(c:wait_leader():eval [[
+      local watch, reports = mk.kv.watch "a/", 0
+      for _ = 1, 150 do assert(select(2, watch:next(0)).code == "timeout") end
+      watch:close()
+      local _, err = pcall(function()
+        while reports < 1000 and not watch:next() do reports = reports + 1 end
+      end)
+      return { reports = reports, err = err }
+    ]])
+    t.eq(result.reports, 100)
+    t.match(result.err, ":5: watch:next has reported .* 100 times %(it was closed%)")
+  end)
+
   t.it("an oversized value fails only the watches on its key [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
@@ -40,9 +56,11 @@ t.describe("watches", function()
       for _ = 1, 2 do assert(mk.kv.set("big/x", value)) end
       assert(mk.kv.set("small/x", 1))
       local event, _, err = other:next(1000), affected:next(1000)
-      return { event and event.key, err and err.code, (pcall(affected, 0)) }
+      local is_iterable = pcall(affected, 0)
+      local _, last = pcall(function() for _ = 1, 100 do affected:next() end end)
+      return { event and event.key, err and err.code, is_iterable, last:match "times %((%S+):" }
     ]])
-    t.eq(result, { "small/x", "too_large", false })
+    t.eq(result, { "small/x", "too_large", false, "too_large" })
   end, { modes = { "sim" } })
 
   t.it(
