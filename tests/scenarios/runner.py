@@ -454,6 +454,36 @@ end)"""
             self.run_app("", "mk.task." + ending % "c.run_for, c, 1000", code=0)
         self.run_app("", "local _ <close> = mk.task.spawn(c.run_for, c, 1000)", code=0)
 
+    def test_timer_that_is_still_pending_fails_the_test(self):
+        for pending in (
+            "mk.timer.after(1000, print)",
+            "mk.timer.after(0, function() mk.task.sleep(1000) end) c:run_for(1)",
+        ):
+            output = self.run_app("", pending, code=1)
+            self.assertRegex(output, r"test.lua:6: this timer .* cancel it")
+        for ended in (
+            "mk.timer.after(1000, print):cancel()",
+            "local _ <close> = mk.timer.after(1000, print)",
+            "mk.timer.after(10, print) c:run_for(20)",
+            "mk.timer.every(1000, print)",
+        ):
+            self.run_app("", ended, code=0)
+
+    def test_timer_may_end_the_last_wait_of_the_test(self):
+        test = """t.it("it", function()
+          local done = mk.task.event()
+          mk.timer.after(10, function() done:set() end)
+          done:wait()
+        end)"""
+        self.run_text(f'{HEAD}local mk = require "moonkeeper"\n{test}', code=0)
+
+    def test_timer_of_a_mock_may_be_pending_but_must_not_fail(self):
+        body = """c:http_server("http://b/", function() mk.timer.after(%s) return {} end)
+          t.ok(c:node(1):eval [[return mk.http.get "http://b/"]]) c:run_for(100)"""
+        self.run_app("", body % "5000, print", code=0)
+        output = self.run_app("", body % "10, function() t.eq(1, 2) end", code=1)
+        self.assertIn("got 1, expected 2", output.split("test output")[0])
+
     def test_tasks_of_the_framework_may_still_be_running(self):
         body = """c:monitor { working = function() return true end, max_outage_ms = 1000 }
           c:inject { fault = "pause", delay_ms = 5000, for_ms = 10 }

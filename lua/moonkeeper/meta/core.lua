@@ -501,8 +501,9 @@ function core.json.encode(...) end
 ---@return any ...
 function core.locate(...) end
 
--- locate_running_work() -> "FILE:LINE" of the mk.task.spawn whose task the current one would have to
--- wait for, or nil. Ignores canceled tasks. (src/script/api/task_scope.c)
+-- locate_running_work() -> "FILE:LINE" of an mk.task.spawn or mk.timer.after that the current task
+-- would have to wait for, and true for a timer; or nil. Ignores canceled tasks.
+-- (src/script/api/task_scope.c)
 ---@return any ...
 function core.locate_running_work(...) end
 

@@ -7,9 +7,12 @@ local explore = require "moonkeeper.test.explore"
 local invariants = require "moonkeeper.test.invariants"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
+local task = require "moonkeeper.api.task"
 
 local UNFINISHED_TASK = "this task was still running when the test ended, so its assertions may not have "
   .. "run; wait for it with join, or start it with mk.task.spawn_daemon"
+local UNFINISHED_TIMER = "this timer was still pending when the test ended, so its assertions may "
+  .. "not have run; wait until it has fired, or cancel it"
 
 local setup = core.config()
 
@@ -36,8 +39,7 @@ end
 -- Runs fn in a separate task, so that an infinite loop kills only that task. Returns its results,
 -- or nil and the error.
 local function run_isolated(fn, ...)
-  local task = core.spawn(fn, ...)
-  return task:join()
+  return core.spawn(fn, ...):join()
 end
 
 -- The first error of a task that the test has started with mk.task.spawn_daemon. Such a task has no parent to
@@ -49,18 +51,30 @@ local function note_daemon_error(event)
   end
 end
 
+-- Returns the report of a failure if a task or a one-shot timer of the test has not ended, or nil.
+-- Waiting for it would not help, because the test has usually closed the cluster that it uses.
+local function report_unfinished_work()
+  local where, is_timer = core.locate_running_work()
+  if is_timer then
+    -- A timer ends one step after its function, which may have just woken the test.
+    core.checkpoint()
+    where, is_timer = core.locate_running_work()
+  end
+  if where then
+    local message = is_timer and UNFINISHED_TIMER or UNFINISHED_TASK
+    return { outcome = "failed", where = where, message = message }
+  end
+end
+
 -- Runs a test in a scope. An error in any of its tasks fails the test.
 local function run_case(case)
   local report
   core.on("error", note_daemon_error)
   local child = core.spawn_as("scope", function()
-    core.spawn(mocks.serve)
+    core.spawn(task.scope, mocks.serve) -- The scope owns the timers of mocks, which may be pending.
     report = cases.run(case, setup.mode, setup.seed)
-    -- A task that is still running fails the test. Waiting for it would not help, because the test has
-    -- usually closed the cluster that the task uses.
-    local where = report.outcome == "passed" and core.locate_running_work()
-    if where then
-      report = { outcome = "failed", where = where, message = UNFINISHED_TASK }
+    if report.outcome == "passed" then
+      report = report_unfinished_work() or report
     end
     core.cancel_children("test finished")
     core.join_children()

@@ -40,15 +40,17 @@ static int core_join_work(lua_State *L)
     return ending_join_work(L, require_joiner(L), on_children_finished);
 }
 
-/* locate_running_work() -> "FILE:LINE" of the mk.task.spawn whose task the current one would have to
- * wait for, or nil. Ignores canceled tasks. */
+/* locate_running_work() -> "FILE:LINE" of an mk.task.spawn or mk.timer.after that the current task
+ * would have to wait for, and true for a timer; or nil. Ignores canceled tasks. */
 static int core_locate_running_work(lua_State *L)
 {
     const struct task *child;
     TAILQ_FOREACH (child, &thread_app(L)->host->current->children, sibling) {
-        if (task_has(child, TRAIT_BACKGROUND) && child->canceled == ERR_OK) {
+        const bool is_timer = task_has(child, TRAIT_TIMER) && !task_has(child, TRAIT_REPEATS);
+        if ((is_timer || task_has(child, TRAIT_BACKGROUND)) && child->canceled == ERR_OK) {
             lua_pushfstring(L, "%s:%d", child->origin.file, child->origin.line);
-            return 1;
+            lua_pushboolean(L, is_timer);
+            return 2;
         }
     }
     return 0;
