@@ -88,35 +88,25 @@ static void print_result(const struct demo *d, const char *format, ...)
     fflush(stdout);
 }
 
-/* Selects script output, election and lifecycle events, warnings and errors. */
-static bool should_show_line(const struct log_line *line)
-{
-    static const char *const messages[] = {"election started", "granted its vote", "became leader",
-                                           "stepped down",     "stopped",          "ready"};
-    if (log_line_text(line, "app")[0] != 0) {
-        return true; /* script output */
-    }
-    for (size_t i = 0; i < sizeof messages / sizeof messages[0]; i++) {
-        if (strcmp(log_line_text(line, "msg"), messages[i]) == 0) {
-            return true;
-        }
-    }
-    const char *level = log_line_text(line, "level");
-    return strcmp(level, "warn") == 0 || strcmp(level, "error") == 0;
-}
-
 static void on_line(void *ctx, unsigned node, const char *text)
 {
     struct demo *d = ctx;
     const char *id = local_cluster_id(d->cluster, node);
     const char *color = d->cli->color ? local_cluster_color(node) : NULL;
+    static const char *const milestones[] = {"election started",
+                                             "granted its vote",
+                                             "became leader",
+                                             "stepped down",
+                                             "stopped",
+                                             "ready",
+                                             NULL};
     static const char *const omitted[] = {
         "app",          "hook",    "client", "peer",      "http", "data_dir",
         "votes_needed", "attempt", "remedy", "traceback", NULL};
     struct log_line *line = log_line_parse(text);
     if (line == NULL) {
         printf("   %s %s\n", id, text);
-    } else if (should_show_line(line)) {
+    } else if (log_line_is_notable(line, milestones)) {
         fputs("   ", stdout);
         log_line_print(line, id, color, omitted, stdout);
     }

@@ -24,6 +24,9 @@ enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
  * installed one of its version. The nodes' output is searched for it. */
 static const char machine_conflict[] = "source; increment the version";
 
+/* The routine messages of a node that are shown without --log-level. */
+static const char *const milestones[] = {"ready", "stopped", "became leader", NULL};
+
 /* State of the suggestion to type "reset", which is printed once per conflict. */
 enum reset_offer { RESET_OFFER_NONE, RESET_OFFER_DUE, RESET_OFFER_PRINTED };
 
@@ -57,12 +60,12 @@ static void on_line(void *ctx, unsigned node, const char *text)
     const char *id = local_cluster_id(d->cluster, node);
     const char *color = d->cli->color ? local_cluster_color(node) : NULL;
     struct log_line *line = log_line_parse(text);
-    if (line != NULL) {
-        log_line_print(line, id, color, NULL, stdout);
-    } else {
+    if (line == NULL) {
         printf("%s%s%s ", color != NULL ? color : "", id, color != NULL ? "\033[0m" : "");
         output_text(stdout, bytes_of_string(text));
         putchar('\n');
+    } else if (d->cli->log_level != NULL || log_line_is_notable(line, milestones)) {
+        log_line_print(line, id, color, NULL, stdout);
     }
     log_line_free(line);
 }
@@ -427,6 +430,8 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
             "Run a local cluster in the foreground, with the given scripts on every node. A script "
             "is reloaded when it, one of its modules or the configuration file changes. The IDs, "
             "addresses and data_dir of a node configuration are ignored.\n\n"
+            "The terminal shows the output of apps, warnings, errors and a few milestones. To see "
+            "all messages of the nodes, pass --log-level info.\n\n"
             "An app in DIR has the NAME of that directory. Its main script is init.lua, main.lua "
             "or NAME.lua.\n\n"
             "Type \"kill\" to crash the leader, which restarts at once. \"down\" imitates the "

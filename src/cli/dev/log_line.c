@@ -125,6 +125,13 @@ static bool is_one_of(const char *key, const char *const *names)
     return false;
 }
 
+bool log_line_is_notable(const struct log_line *line, const char *const *messages)
+{
+    static const char *const levels[] = {"warn", "error", NULL};
+    return find_field(line, "app") != NULL || is_one_of(log_line_text(line, "level"), levels) ||
+           is_one_of(log_line_text(line, "msg"), messages);
+}
+
 /* Prints one indented line per stack frame of a Lua traceback, in which frames start with a tab.
  * Omits the heading and the frames of unnamed C functions. */
 static void print_traceback(const char *text, const char *dim, const char *off, FILE *out)

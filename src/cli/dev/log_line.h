@@ -15,6 +15,10 @@ void log_line_free(struct log_line *line);
 /* Returns a string field such as "ts", "level" or "msg", or "" if missing. */
 const char *log_line_text(const struct log_line *line, const char *key);
 
+/* Returns true for a line about an app, a warning, an error, and a line whose message is in the
+ * NULL-terminated list. */
+bool log_line_is_notable(const struct log_line *line, const char *const *messages);
+
 /* Prints a line such as "10:00:00.123 n1 leader elected leader=n2 term=1". A NULL name_color
  * disables all color. omitted is an optional NULL-terminated list of fields to skip. */
 void log_line_print(const struct log_line *line, const char *node, const char *name_color,

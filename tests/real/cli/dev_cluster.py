@@ -105,6 +105,27 @@ class Dev(unittest.TestCase):
         self.assertEqual(self.process.wait(20), 0)
         self.assert_clean_shutdown(3)
 
+    def run_until_loaded(self, *flags):
+        """Returns the output of a session in which an app has been loaded and a leader elected."""
+        script = os.path.join(self.directory, "talk.lua")
+        with open(script, "w") as f:
+            f.write(
+                """local mk = require "moonkeeper"
+                mk.on("leader_ready", function() print "app output" end)"""
+            )
+        self.start(script, *flags)
+        wait_until(lambda: "app output" in self.output(), 60, "the app on a leader")
+        self.process.send_signal(signal.SIGINT)
+        self.assertEqual(self.process.wait(60), 0)
+        return self.output()
+
+    def test_routine_messages_of_the_nodes_are_shown_only_on_request(self):
+        output = self.run_until_loaded()
+        messages = re.findall(r"(?m)^[\d:.]+ n\d (?!warn |error )(.*?)(?: \w+=.*)?$", output)
+        self.assertEqual(set(messages), {"ready", "became leader", "app output", "stopped"}, output)
+        for flags in ("--log-level", "info"), ("--log-format", "json"):
+            self.assertIn("election started", self.run_until_loaded(*flags))
+
     def test_changed_scripts_and_modules_are_reloaded(self):
         def write(name, text):
             with open(os.path.join(self.directory, name), "w") as f:
@@ -191,6 +212,12 @@ class Dev(unittest.TestCase):
         self.type("down n3\nstart n3", "n3 ready ")
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
+
+    def test_warnings_of_the_nodes_are_shown(self):
+        self.start_for_typing()
+        self.type("down n2\ndown n3", r"n1 (warn|error) ")
+        self.process.send_signal(signal.SIGINT)
+        self.assertEqual(self.process.wait(60), 0)
 
     def count_paused_nodes(self):
         count = 0
