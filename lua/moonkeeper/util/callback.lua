@@ -129,7 +129,7 @@ function callback.periodic(where, fn, hang_ms, wrapper)
     if not has_failed then
       return true
     end
-    local _, err = call:join() -- Otherwise, the call would be reported as a task that has died.
+    local _, err = call:join()
     since_ms = since_ms or now_ms
     if not hang_ms then
       recovery_ms = now_ms - start_ms + ERROR_AFTER_MS

@@ -212,7 +212,7 @@ static int spawn_callback(lua_State *L, enum task_role role)
 /* spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages. */
 static int core_spawn_named(lua_State *L)
 {
-    return spawn_callback(L, TASK_WORK);
+    return spawn_callback(L, TASK_CALLBACK);
 }
 
 /* spawn_supervised(where, fn, ...) -> Task. Like spawn_named, but the task owns the errors, timers and

@@ -30,6 +30,7 @@ const struct task_role_info task_roles[TASK_ROLES] = {
     [TASK_READER] = {"helper",
                      TRAIT_SPAWNED | TRAIT_AWAITS_WORK | TRAIT_OWNER | TRAIT_SERVES_PROGRAM},
     [TASK_WORK] = {"task", WORK | TRAIT_BACKGROUND},
+    [TASK_CALLBACK] = {"task", WORK | TRAIT_BACKGROUND | TRAIT_CALLED_BY_LIBRARY},
     [TASK_FIXTURE] = {"task", WORK},
     [TASK_TIMER] = {"timer", WORK | TRAIT_TIMER},
     [TASK_REPEATING_TIMER] = {"timer", WORK | TRAIT_TIMER | TRAIT_REPEATS},
@@ -39,7 +40,8 @@ const struct task_role_info task_roles[TASK_ROLES] = {
     [TASK_TIMEOUT] = {"helper", BOUNDED},
     [TASK_LEASE] = {"helper", BOUNDED | TRAIT_HOLDS_LEASE | TRAIT_OWNS_TIMERS | TRAIT_STOPS_TIMERS},
     [TASK_RUN] = {"helper", BOUNDED | OWNS_ALL | TRAIT_STOPS_TIMERS},
-    [TASK_SUPERVISED] = {"task", WORK | TRAIT_CALL | TRAIT_JOINS_ALL | OWNS_ALL},
+    [TASK_SUPERVISED] = {"task",
+                         WORK | TRAIT_CALL | TRAIT_JOINS_ALL | OWNS_ALL | TRAIT_CALLED_BY_LIBRARY},
     [TASK_PREPARE] = {"helper", TRAIT_SPAWNED | TRAIT_STOPS_ON_RESULT | TRAIT_JOINS_ALL |
                                     TRAIT_OWNS_TIMERS | TRAIT_OWNS_HOOKS},
 };

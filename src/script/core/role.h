@@ -18,12 +18,13 @@ enum task_role {
     TASK_STREAM, /* a route that has lifted its time limit */
 
     /* Lua starts these. */
-    TASK_HELPER,  /* serves the library, and keeps no call open */
-    TASK_KEEPER,  /* a helper that owns the programs of a callback (exclusive.h) */
-    TASK_READER,  /* captures a stream of a program, or passes it to on_output */
-    TASK_WORK,    /* mk.task.spawn, or the call of a callback */
-    TASK_FIXTURE, /* in a test, runs a mock, a fault or a monitor */
-    TASK_TIMER,   /* starts the call of mk.timer.after */
+    TASK_HELPER,   /* serves the library, and keeps no call open */
+    TASK_KEEPER,   /* a helper that owns the programs of a callback (exclusive.h) */
+    TASK_READER,   /* captures a stream of a program, or passes it to on_output */
+    TASK_WORK,     /* mk.task.spawn */
+    TASK_CALLBACK, /* a call that the library makes for a timer, a monitor or a command */
+    TASK_FIXTURE,  /* in a test, runs a mock, a fault or a monitor */
+    TASK_TIMER,    /* starts the call of mk.timer.after */
     TASK_REPEATING_TIMER,
     TASK_SCOPE,
     TASK_MAP,        /* starts the calls of mk.task.map */
@@ -93,6 +94,8 @@ enum task_trait {
     TRAIT_PART_OF_DEFERRED = 1 << 28,
     /* It runs a function of the script concurrently with its parent, and nothing supervises it. */
     TRAIT_BACKGROUND = 1 << 29,
+    /* The library that has started it deals with its failure, so it never counts as a dead task. */
+    TRAIT_CALLED_BY_LIBRARY = 1 << 30,
 };
 
 struct task_role_info {

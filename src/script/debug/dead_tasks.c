@@ -94,14 +94,14 @@ static void remove_matching(const struct task *task,
     }
 }
 
-/* Returns true if nothing will redo the work of a task that has failed. A timer calls its function
- * again, and a canceled task was meant to end. Unauthenticated clients and the console must not be
- * able to leave a lasting problem. */
+/* Returns true if nothing will redo the work of a task that has failed. The library repeats or
+ * reports its own calls, and a canceled task was meant to end. Unauthenticated clients and the
+ * console must not be able to leave a lasting problem. */
 static bool is_background_work(const struct task *task)
 {
-    const bool is_timer_call = task->parent != NULL && task_has(task->parent, TRAIT_TIMER);
-    return task_has(task, TRAIT_WORK) && task->canceled == ERR_OK && !is_timer_call &&
-           task->client != CLIENT_ANONYMOUS && task->client != CLIENT_CONSOLE;
+    return task_has(task, TRAIT_WORK) && !task_has(task, TRAIT_CALLED_BY_LIBRARY) &&
+           task->canceled == ERR_OK && task->client != CLIENT_ANONYMOUS &&
+           task->client != CLIENT_CONSOLE;
 }
 
 void dead_tasks_add(const struct task *task, const char *message)

@@ -66,3 +66,37 @@ t.describe("task_died", function()
     t.eq(find_problem(c), nil)
   end)
 end)
+
+-- The library collects the error of a call a moment after the call has ended. A busy app can reach
+-- the end of its quantum in between.
+for _, case in ipairs {
+  { "subscription", "mk.kv.subscribe('s', 'k', fail)" },
+  { "singleton", "mk.singleton('s', fail)" },
+  { "health monitor", "mk.health.monitor(fail, { interval_ms = 1000 })" },
+} do
+  t.it(("the failed call of a %s never counts as a dead task [slow]"):format(case[1]), function()
+    local c <close> = start([[
+      local is_failing = mk.task.event()
+      local function fail()
+        mk.task.sleep(700)
+        is_failing:set()
+        boom()
+      end
+      mk.task.spawn(function()
+        while true do
+          is_failing:wait()
+          is_failing:clear()
+          for _ = 1, 5000000 do end
+        end
+      end)]] .. case[2])
+    c:run_for(100)
+    t.ok(c:propose("kv", "set", { key = "k", value = true }))
+    for _ = 1, 80 do
+      c:run_for(100)
+      for _, problem in ipairs(c:node(1):status().problems) do
+        t.ne(problem.code, "task_died", problem.cause)
+      end
+    end
+    t.ge(#c:events { name = "error" }, 1)
+  end, { modes = { "sim" } })
+end
