@@ -1,6 +1,7 @@
 #include "node/health/backlogs.h"
 
 #include <inttypes.h>
+#include <string.h>
 
 #include "machine/subscriptions/subscriptions.h"
 #include "node/node_internal.h"
@@ -63,10 +64,25 @@ static void check_space(const struct backlog_status *s, int64_t now_ms, struct p
     }
 }
 
+/* Returns true if the list has the problem hook_failing for the handler of this subscription. */
+static bool is_handler_failing(const char *name, const struct problems *problems)
+{
+    static const char infix[] = "/subscription:";
+    for (uint32_t i = 0; i < problems->count; i++) {
+        const struct problem *problem = &problems->at[i];
+        const char *found = strstr(problem->subject, infix);
+        if (problem->code == PROBLEM_HOOK_FAILING && found != NULL &&
+            strcmp(found + strlen(infix), name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* The subscriber cannot report this itself: it may hang, be absent, or keep being restarted. */
 static void check_lag(const struct backlog_status *s, int64_t now_ms, struct problems *out)
 {
-    if (s->lag_ms < LAG_MAX_MS) {
+    if (s->lag_ms < LAG_MAX_MS || is_handler_failing(s->name, out)) {
         return;
     }
     const bool is_stalled = now_ms - s->activity.acknowledged_ms >= LAG_MAX_MS;

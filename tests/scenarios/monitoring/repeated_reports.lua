@@ -36,12 +36,23 @@ for _, use in ipairs { "hook", "timer", "follow", "subscription" } do
   end)
 end
 
-t.it("a failing subscription is one incident [slow]", function()
+t.it("a subscription that keeps raising an error is one problem and one incident [slow]", function()
   local notify = { script = "bundled:notify", config = { url = notices.URL } }
   local c <close> = new_cluster("subscription", notify)
   c:http_server(notices.URL)
   c:start()
-  c:run_for(75000)
-  t.ok(find_cause(c, "hook_failing") and find_cause(c, "subscription_lag"))
+  for second = 1, 90 do
+    c:run_for(1000)
+    local codes = {}
+    for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+      if not problem.cause:find "an unrelated error" then
+        table.insert(codes, problem.code)
+      end
+    end
+    t.le(#codes, 1, table.concat(codes, " "))
+    if second >= 15 then
+      t.eq(codes, { "hook_failing" })
+    end
+  end
   t.eq(#notices.received(c), 1)
 end, { timeout_ms = 120000 })

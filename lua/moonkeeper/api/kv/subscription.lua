@@ -278,6 +278,7 @@ function Consumer:deliver_batch()
   local limit = self:find_batch_limit()
   local pause_ms = self.settings.retry_ms
   local failing_since_ms
+  local has_raised = false
   self.next_change = nil
   self.first_conflicts = {}
   while true do
@@ -299,18 +300,19 @@ function Consumer:deliver_batch()
     end
     local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
+    -- A raised error is reported like that of any callback, and takes the place of the warning.
     if not ok then
+      has_raised = true
+      self:clear_report()
       callback.report(self.handler, text, failing_since_ms, { name = "subscription:" .. self.name })
+    elseif not has_raised then
+      self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
     end
     core.log(
       "warn",
       "subscription handler failed",
       { subscription = self.name, err = failure, retry_in_ms = pause_ms }
     )
-    if not ok then -- A raised error may contain a secret.
-      failure = core.public_error("subscription " .. self.name, failure)
-    end
-    self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
     task.sleep(pause_ms)
     limit = math.min(limit, #batch.items) -- The batch must not grow between attempts.
     pause_ms = math.min(2 * pause_ms, self.settings.retry_max_ms)
