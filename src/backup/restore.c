@@ -506,13 +506,14 @@ static enum err restore_node(const struct restore_env *env, const struct restore
     if (err != ERR_OK) {
         return err;
     }
+    const raft_index start_index = new_start_index(env, n->apply.last_applied, n->apply.wall_ms);
+    commit_feed_record_jump(n, start_index);
     struct state_snapshot *root = state_snapshot_take(n->state);
     struct restore_plan plan = {
         .old_identity = store_identity(n->store),
         .self = self,
         .meta = {.cluster_time_ms = n->apply.cluster_time_ms, .wall_ms = n->apply.wall_ms},
-        .last = {.index = new_start_index(env, n->apply.last_applied, n->apply.wall_ms),
-                 .term = raft_current_term(n->raft)},
+        .last = {.index = start_index, .term = raft_current_term(n->raft)},
         .root = root};
     err = create_cluster(env, &plan, errmsg);
     state_snapshot_release(n->state, root);

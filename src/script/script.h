@@ -73,9 +73,9 @@ enum { SCRIPT_NAME_MAX = 64 };
  * message_reply [call, err_name(), message, result] replies to script_host_call().
  *
  * read_commits [from] returns [first, term, outcome, entry, term, outcome, entry, ...] with some of
- * the applied entries from that index on. If that entry is gone, the reply is [first], the index of
- * the first available entry. Errors: BUSY (not applied, or another read is pending), CORRUPT,
- * IO. */
+ * the applied entries from that index on. If that entry is gone, the reply is [first], the index
+ * after the gap. It is [first, true] if the log has jumped from the entry before `from` to `first`.
+ * Errors: BUSY (not applied, or another read is pending), CORRUPT, IO. */
 struct script_request {
     uint64_t id;
     char method[48];

@@ -1,3 +1,4 @@
+#include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
@@ -45,6 +46,42 @@ void commit_feed_pump(struct node *n)
     }
 }
 
+/* ---- the jump of a recovery ------------------------------------------------------------------ */
+
+struct jump {
+    raft_index first, last;
+};
+
+static const uint8_t jump_key[] = {MACHINES_KEY_SYSTEM, 'j'};
+
+/* Returns the indexes that the latest recovery has skipped, or zeros. */
+static struct jump find_jump(const struct node *n)
+{
+    struct jump jump = {0};
+    struct bytes record;
+    if (state_get(n->state, bytes_of(jump_key, sizeof jump_key), &record)) {
+        struct reader r = reader_of(record);
+        read_array_of(&r, 2);
+        jump.first = read_u64(&r);
+        jump.last = read_u64(&r);
+    }
+    return jump;
+}
+
+void commit_feed_record_jump(struct node *n, raft_index start_index)
+{
+    /* If the recovery is repeated, no entry separates the two jumps, and they become one. */
+    const struct jump previous = find_jump(n);
+    const bool is_repeated = previous.first != 0 && previous.last == n->apply.last_applied;
+    struct buffer record = {0};
+    write_array(&record, 2);
+    write_u64(&record, is_repeated ? previous.first : n->apply.last_applied + 1);
+    write_u64(&record, start_index);
+    enum err e = state_set(n->state, bytes_of(jump_key, sizeof jump_key), buffer_bytes(&record));
+    ASSERT(e == ERR_OK);
+    buffer_close(&record);
+}
+
 /* ---- reading --------------------------------------------------------------------------------- */
 
 static void reply_take(struct node *n, uint64_t request_id, struct buffer *reply)
@@ -69,11 +106,23 @@ static void write_header(raft_index first, uint32_t count, struct buffer *out)
     write_u64(out, first);
 }
 
-/* Reports that the requested entry is gone, by naming the first available entry. */
-static void reply_with_gap(struct node *n, uint64_t request_id)
+/* Reports that the entry `from` is not in the log, by naming the index at which to continue.
+ *
+ * A hook that resumes inside the jump has received entries that the recovery has lost. It gets a
+ * gap, because what it maintains no longer matches the state. */
+static void reply_with_gap(struct node *n, uint64_t request_id, raft_index from)
 {
+    const struct jump jump = find_jump(n);
     struct buffer reply = {0};
-    write_header(first_available(n), 0, &reply);
+    if (from < jump.first) {
+        write_header(jump.first, 0, &reply);
+    } else if (from == jump.first) {
+        write_array(&reply, 2);
+        write_u64(&reply, jump.last + 1);
+        write_bool(&reply, true);
+    } else {
+        write_header(first_available(n), 0, &reply);
+    }
     reply_take(n, request_id, &reply);
 }
 
@@ -114,7 +163,7 @@ static void on_read_done(struct store_read *read)
     n->commit_feed.request_id = 0;
     const uint32_t count = count_valid(n, read);
     if (read->lo < first_available(n)) {
-        reply_with_gap(n, request_id);
+        reply_with_gap(n, request_id, read->lo);
     } else if (count == 0) {
         script_host_reply(n->scripts, request_id, read->err != ERR_OK ? read->err : ERR_BUSY,
                           read->errmsg.text, (struct slice){0});
@@ -138,7 +187,7 @@ void commit_feed_read(struct node *n, const struct script_request *request)
     if (reader_end(&r) != ERR_OK) {
         script_host_reply(n->scripts, request->id, ERR_INVALID, NULL, (struct slice){0});
     } else if (from < first_available(n)) {
-        reply_with_gap(n, request->id);
+        reply_with_gap(n, request->id, from);
     } else if (from > n->apply.last_applied || f->request_id != 0) {
         script_host_reply(n->scripts, request->id, ERR_BUSY, NULL, (struct slice){0});
     } else if (from >= n->log.first) {

@@ -1,7 +1,12 @@
 /* Supplies applied entries to commit hooks (script/hooks/feed.h). Private to src/node.
  *
  * The node reports each entry once, whatever the hooks are doing. A hook that has missed entries
- * reads them from the log. */
+ * reads them from the log.
+ *
+ * `moonkeeper recover` continues the log at a much higher index. The indexes in between have no
+ * entries, so they are recorded in the state:
+ *
+ *     00 'j'   [first, last], inclusive; absent unless the cluster has been recovered */
 #ifndef MK_NODE_APPLY_COMMIT_FEED_H
 #define MK_NODE_APPLY_COMMIT_FEED_H
 
@@ -21,6 +26,8 @@ struct commit_feed {
 void commit_feed_pump(struct node *n);
 /* Serves the request "read_commits"; see struct script_request. */
 void commit_feed_read(struct node *n, const struct script_request *request);
+/* Records that the log continues after start_index instead of the last applied entry. */
+void commit_feed_record_jump(struct node *n, raft_index start_index);
 void commit_feed_close(struct node *n);
 
 #endif

@@ -228,15 +228,19 @@ static void share_batch(struct script_host *host, struct slice reply)
     enum { ELEMENTS_PER_ENTRY = 3 };
     const struct feed *feed = &host->feed;
     struct feed_batch batch = {.rest = reader_of(slice_bytes(reply))};
-    const uint32_t count = read_array(&batch.rest) / ELEMENTS_PER_ENTRY;
+    const uint32_t elements = read_array(&batch.rest);
     batch.index = read_u64(&batch.rest);
-    batch.end = batch.index + count;
+    batch.end = batch.index + elements / ELEMENTS_PER_ENTRY;
+    const bool is_jump = elements == 2 && read_bool(&batch.rest);
     ASSERT(batch.end > feed->request_from);
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         struct feed_cursor *cursor = &hook->commits.cursor;
         if (feed_awaits_read(hook) && cursor->next_index >= feed->request_from &&
             cursor->next_index < batch.end) {
+            if (is_jump && cursor->next_index == feed->request_from) {
+                advance(cursor, batch.index - 1);
+            }
             cursor->ticket = 0;
             cursor->batch = batch;
             cursor->batch.reply = slice_ref(reply);

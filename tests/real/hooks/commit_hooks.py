@@ -2,6 +2,7 @@
 """Tests that an audit hook for a user's state machine gives the same complete list on every node, despite
 kills, pauses, snapshots, deployments and an outage of its destination."""
 import collections
+import json
 import os
 import pathlib
 import signal
@@ -263,6 +264,60 @@ class Audit(unittest.TestCase):
         wait_until(
             lambda: f"audit {index} on n" in self.cli("events"), TIMEOUT, "the record of the skip"
         )
+
+
+class Recovery(unittest.TestCase):
+    """`moonkeeper recover` continues the log about 10^12 indexes ahead."""
+
+    SOURCE = """
+    local mk = require "moonkeeper"
+    local function append(name, line) assert(mk.fs.append(name, line .. "\\n")) end
+    local function register(name, is_blocked, on_gap)
+      mk.on("commit", function(ev)
+        assert(not (is_blocked and ev.args.key == "second"), "blocked")
+        append(name, ev.args.key)
+      end, { name = name, machine = "kv", cmd = "set", on_gap = on_gap })
+    end
+    register("current", false)
+    register("behind", true)
+    register("handled", true, function(gap) append("handled", gap.from .. "-" .. gap.to) end)
+    """
+
+    def test_gap_has_only_the_entries_that_a_hook_has_not_received(self):
+        cluster = self.enterContext(Cluster(BINARY, n=1))
+        node = cluster.nodes[0]
+
+        def run(*arguments):
+            done = moonkeeper(*arguments, env={"MOONKEEPER_ENDPOINTS": node.address()})
+            self.assertEqual(done.returncode, 0, done.stderr)
+            return done.stdout
+
+        def wait_received(hook, *lines):
+            path = pathlib.Path(node.data, "files", hook)
+            wait_until(lambda: path.exists() and lines[-1] in path.read_text(), TIMEOUT, hook)
+            self.assertEqual(tuple(path.read_text().split()), lines)
+
+        script = pathlib.Path(cluster.directory, "audit.lua")
+        script.write_text(self.SOURCE)
+        run("apps", "deploy", "audit", str(script), "--trial", "0")
+        run("kv", "set", "first", "1")
+        missed = json.loads(run("kv", "set", "second", "2", "-o", "json"))["version"]
+        wait_received("current", "first", "second")
+        wait_received("behind", "first")
+        wait_received("handled", "first")
+        self.assertEqual(node.stop(), 0)
+        last = json.loads(run("recover", node.data, "--yes", "-o", "json"))["last_index"]
+        run("recover", node.data, "--yes")  # as after an interruption
+
+        node.start()
+        cluster.wait_settled()
+        run("kv", "set", "third", "3")
+        wait_received("current", "first", "second", "third")
+        wait_received("behind", "first", "third")
+        wait_received("handled", "first", f"{missed}-{last}", "third")
+        problems = wait_until(lambda: node.status()["problems"], TIMEOUT, "the gap")
+        self.assertEqual([x["subject"] for x in problems], ["audit/commit/behind"])
+        self.assertIn(f"between {missed} and {last},", problems[0]["cause"])
 
 
 if __name__ == "__main__":
