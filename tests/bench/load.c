@@ -28,6 +28,7 @@ int main(int argc, char **argv)
 {
     const struct load_options options = {
         .endpoints = get_option(argc, argv, "--endpoint", "127.0.0.1:7117"),
+        .prefix = "bench/",
         .connections = get_number(argc, argv, "--connections", "16"),
         .depth = get_number(argc, argv, "--depth", "64"),
         .duration_us = (uint64_t)(strtod(get_option(argc, argv, "--seconds", "5"), NULL) * 1e6),

@@ -12,6 +12,7 @@
 #include "cli/interrupt.h"
 #include "daemon/addresses.h"
 #include "os/loop.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum {
@@ -21,6 +22,7 @@ enum {
     FAILOVER_RUNS = 7, /* the median is reported */
     STEP_TIMEOUT_US = 10000000,
     PUMP_MS = 2,
+    DELETE_BATCH_KEYS = 1000,
     CONNECTIONS_MAX = 1000,
     DEPTH_MAX = 4096,
     VALUE_BYTES_MAX = 1000000,
@@ -35,6 +37,9 @@ struct bench {
     uint32_t connections;
     uint32_t depth; /* requests in flight per connection */
     uint32_t value_bytes;
+    char prefix[32];    /* of the keys; in an external cluster, no other client uses it */
+    bool has_written;   /* a key may exist */
+    bool has_unsettled; /* a write may still take effect */
 
     struct load_result saturated, sequential;
     double failover_ms[FAILOVER_RUNS]; /* sorted once the runs have ended */
@@ -62,7 +67,7 @@ static uint32_t key_count(const struct bench *b)
     return b->value_bytes > DATA_BYTES_MAX / KEYS_MAX ? DATA_BYTES_MAX / b->value_bytes : KEYS_MAX;
 }
 
-static enum err run_load(const struct bench *b, uint32_t connections, uint32_t depth,
+static enum err run_load(struct bench *b, uint32_t connections, uint32_t depth,
                          uint64_t duration_us, struct load_result *out, struct errmsg *errmsg)
 {
     const struct load_options options = {
@@ -72,9 +77,15 @@ static enum err run_load(const struct bench *b, uint32_t connections, uint32_t d
         .depth = depth,
         .duration_us = duration_us,
         .value_bytes = b->value_bytes,
+        .prefix = b->prefix,
         .keys = key_count(b),
     };
+    if (interrupt_count() > 0) {
+        return ERR_CANCELED;
+    }
     enum err e = load_run(&options, out, errmsg);
+    b->has_written |= out->done > 0 || out->unsettled > 0;
+    b->has_unsettled |= out->unsettled > 0;
     if (e != ERR_OK || out->done > 0) {
         return e;
     }
@@ -98,6 +109,58 @@ static enum err measure_load(struct bench *b, struct errmsg *errmsg)
     }
     print_progress(b, "measuring sequential write latency ...");
     return run_load(b, 1, 1, each_us, &b->sequential, errmsg);
+}
+
+/* ---- external cluster ----------------------------------------------------------------------- */
+
+static void choose_unique_prefix(struct bench *b)
+{
+    char id[CLIENT_ID_BYTES];
+    client_make_id(id);
+    snprintf(b->prefix, sizeof b->prefix, "bench/%.12s/", id);
+}
+
+static enum err delete_keys(const struct bench *b, struct errmsg *errmsg)
+{
+    struct buffer params = {0}, reply = {0};
+    write_array(&params, 3);
+    write_text(&params, "kv");
+    write_text(&params, "delete_range");
+    write_map(&params, 2);
+    write_text_field(&params, "prefix", b->prefix);
+    write_u64_field(&params, "limit", DELETE_BATCH_KEYS);
+    enum err e;
+    do {
+        buffer_clear(&reply);
+        e = client_try(b->cli, "propose", buffer_bytes(&params), &reply, errmsg);
+    } while (e == ERR_OK && view_bool(buffer_bytes(&reply), "more"));
+    buffer_close(&params);
+    buffer_close(&reply);
+    return e;
+}
+
+/* Deletes the keys of the benchmark, or prints the command that does. Returns the exit code. */
+static int clean_up(const struct bench *b)
+{
+    if (!b->has_written) {
+        return EXIT_OK;
+    }
+    struct errmsg cause = {""};
+    enum err e = delete_keys(b, &cause);
+    if (e == ERR_OK && b->has_unsettled) {
+        e = err_format(&cause, ERR_OUTCOME_UNKNOWN, "some writes may still take effect");
+    }
+    if (e == ERR_OK) {
+        return EXIT_OK;
+    }
+    struct buffer message = {0}, hint = {0};
+    buffer_add_format(&message, "keys of the benchmark may remain: %s", cause.text);
+    buffer_add_format(&hint, "To delete them, run moonkeeper kv delete --prefix %s --endpoints %s",
+                      b->prefix, b->cli->endpoints);
+    const int exit_code = cli_fail(b->cli, e, buffer_text(&message), buffer_text(&hint));
+    buffer_close(&message);
+    buffer_close(&hint);
+    return exit_code;
 }
 
 /* ---- temporary cluster ---------------------------------------------------------------------- */
@@ -144,7 +207,6 @@ static enum err open_cluster(struct bench *b, unsigned base_port, const char *da
         .on_line = on_line,
         .on_exit = on_node_exit,
     };
-    interrupt_watch();
     enum err e = local_cluster_open(&options, &b->cluster, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -284,27 +346,34 @@ static enum err measure_temporary_cluster(struct bench *b, unsigned base_port, c
     return measure_failover(b, errmsg);
 }
 
-static int run(struct bench *b, unsigned base_port, const char *data_dir)
+static int print_outcome(const struct bench *b, enum err e, const struct errmsg *errmsg)
 {
-    struct errmsg errmsg = {""};
-    enum err e;
-    if (b->cli->endpoints != NULL) {
-        e = measure_load(b, &errmsg);
-    } else {
-        e = measure_temporary_cluster(b, base_port, data_dir, &errmsg);
-    }
-    local_cluster_close(b->cluster);
     if (interrupt_count() > 0) {
         return cli_fail(b->cli, ERR_CANCELED, "interrupted", NULL);
     }
     if (e != ERR_OK) {
-        return cli_fail(b->cli, e, errmsg.text, NULL);
+        return cli_fail(b->cli, e, errmsg->text, NULL);
     }
     if (b->cli->output == OUTPUT_TABLE) {
         print_table(b);
         return EXIT_OK;
     }
     return print_json(b);
+}
+
+static int run(struct bench *b, unsigned base_port, const char *data_dir)
+{
+    struct errmsg errmsg = {""};
+    interrupt_watch();
+    if (b->cli->endpoints == NULL) {
+        const enum err e = measure_temporary_cluster(b, base_port, data_dir, &errmsg);
+        local_cluster_close(b->cluster);
+        return print_outcome(b, e, &errmsg);
+    }
+    choose_unique_prefix(b);
+    const int exit_code = print_outcome(b, measure_load(b, &errmsg), &errmsg);
+    const int cleanup_exit_code = clean_up(b);
+    return exit_code != EXIT_OK ? exit_code : cleanup_exit_code;
 }
 
 /* Leaves *out unchanged if text is NULL. */
@@ -339,7 +408,8 @@ int cmd_bench(struct cli *cli, int argc, char **argv)
         .description =
             "Measure write throughput, latency and failover time after kill -9. By default,\n"
             "starts a temporary three-node cluster on this host. With --endpoints, skips the\n"
-            "failover test and writes to bench/*; the load will affect other clients.",
+            "failover test, and writes keys under a new prefix in bench/, which it deletes\n"
+            "at the end. The load will affect other clients.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
     };
@@ -348,7 +418,8 @@ int cmd_bench(struct cli *cli, int argc, char **argv)
                       .duration_ms = 10000,
                       .connections = 16,
                       .depth = 64,
-                      .value_bytes = 256};
+                      .value_bytes = 256,
+                      .prefix = "bench/"};
     unsigned base_port = DEFAULT_CLIENT_PORT;
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {

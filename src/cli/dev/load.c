@@ -23,6 +23,7 @@ enum {
     SAMPLES_MAX = 1 << 24,
     READ_BYTES = 65536,
     CONNECT_US = 5000000,
+    SETTLE_US = 5000000,
     EVENTS_MAX = 64,
     POLL_MS = 20,
 };
@@ -47,6 +48,7 @@ struct run {
     struct buffer params;
     uint32_t *samples_us; /* latencies of the first SAMPLES_MAX successful requests */
     size_t samples_count;
+    bool is_settling; /* the measurement has ended */
     struct load_result *result;
     struct errmsg *errmsg;
 };
@@ -68,8 +70,8 @@ static uint64_t choose_key(struct run *run)
  * options?]. */
 static void build_params(struct run *run)
 {
-    char key[32];
-    snprintf(key, sizeof key, "bench/%06u", (unsigned)choose_key(run));
+    char key[64];
+    snprintf(key, sizeof key, "%s%06u", run->options->prefix, (unsigned)choose_key(run));
     buffer_clear(&run->params);
     if (run->options->lease_reads) {
         write_array(&run->params, 4);
@@ -102,6 +104,7 @@ static void fill_pipeline(struct run *run, struct connection *c)
         c->sent_ns[msgid % run->options->depth] = now_ns();
         rpc_write_request(&c->out, msgid, bytes_of_string(method), buffer_bytes(&run->params));
         c->in_flight++;
+        run->result->unsettled++;
     }
 }
 
@@ -135,10 +138,17 @@ static enum err handle_response(struct run *run, struct connection *c, struct by
         return err_format(run->errmsg, ERR_INVALID, "malformed response from %s", c->address);
     }
     c->in_flight--;
+    struct rpc_error error = {0};
+    const bool has_error = !rpc_is_nil(m.error) && rpc_error_decode(m.error, &error) == ERR_OK;
+    if (!has_error || !bytes_is(error.code, err_name(ERR_OUTCOME_UNKNOWN))) {
+        run->result->unsettled--;
+    }
+    if (run->is_settling) {
+        return ERR_OK;
+    }
     if (!rpc_is_nil(m.error)) {
-        struct rpc_error error;
         run->result->errors++;
-        if (run->result->errors == 1 && rpc_error_decode(m.error, &error) == ERR_OK) {
+        if (run->result->errors == 1 && has_error) {
             snprintf(run->result->first_error, sizeof run->result->first_error, "%.*s",
                      (int)error.message.size, (const char *)error.message.data);
         }
@@ -233,6 +243,42 @@ static bool is_complete(const struct run *run)
     return run->options->requests > 0 && replied >= run->options->requests;
 }
 
+/* Waits briefly for the connections, and serves those that are ready. */
+static enum err serve_connections(struct run *run, int poller)
+{
+    struct epoll_event events[EVENTS_MAX];
+    const int count = epoll_wait(poller, events, EVENTS_MAX, POLL_MS);
+    for (int i = 0; i < count; i++) {
+        struct connection *c = events[i].data.ptr;
+        enum err e = receive(run, c);
+        if (e != ERR_OK) {
+            return e;
+        }
+        if (!run->is_settling) {
+            fill_pipeline(run, c);
+        }
+        e = flush_out(run, c);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return ERR_OK;
+}
+
+/* Waits for the requests in flight, which could otherwise take effect after the caller has deleted
+ * the keys. A second signal ends the wait. */
+static enum err settle(struct run *run, int poller)
+{
+    const uint64_t end_ns = now_ns() + (uint64_t)SETTLE_US * 1000;
+    enum err e = ERR_OK;
+    run->is_settling = true;
+    while (e == ERR_OK && run->result->unsettled > 0 && now_ns() < end_ns &&
+           interrupt_count() < 2) {
+        e = serve_connections(run, poller);
+    }
+    return e;
+}
+
 static enum err run_event_loop(struct run *run, struct connection *connections)
 {
     int poller = epoll_create1(EPOLL_CLOEXEC);
@@ -246,19 +292,13 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
         e = flush_out(run, &connections[i]);
     }
     while (e == ERR_OK && now_ns() < end && !is_complete(run) && interrupt_count() == 0) {
-        struct epoll_event events[EVENTS_MAX];
-        int count = epoll_wait(poller, events, EVENTS_MAX, POLL_MS);
-        for (int i = 0; i < count && e == ERR_OK; i++) {
-            struct connection *c = events[i].data.ptr;
-            e = receive(run, c);
-            fill_pipeline(run, c);
-            if (e == ERR_OK) {
-                e = flush_out(run, c);
-            }
-        }
+        e = serve_connections(run, poller);
+    }
+    run->result->seconds = (double)(now_ns() - began) / 1e9;
+    if (e == ERR_OK) {
+        e = settle(run, poller);
     }
     close(poller);
-    run->result->seconds = (double)(now_ns() - began) / 1e9;
     return e;
 }
 

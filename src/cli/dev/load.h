@@ -17,13 +17,15 @@ struct load_options {
     /* Number of replies that ends the run, with sequential keys. 0: no limit, and random keys. */
     uint64_t requests;
     uint32_t value_bytes;
-    uint32_t keys;    /* number of distinct keys */
-    bool lease_reads; /* kv get with lease reads; otherwise kv set */
+    const char *prefix; /* of the keys */
+    uint32_t keys;      /* number of distinct keys */
+    bool lease_reads;   /* kv get with lease reads; otherwise kv set */
 };
 
 struct load_result {
     uint64_t done; /* successful requests */
     uint64_t errors;
+    uint64_t unsettled; /* requests that may still take effect, because their outcome is unknown */
     char first_error[256];
     double seconds; /* actual duration of the run */
     /* Latencies of the successful requests. */
@@ -31,8 +33,8 @@ struct load_result {
     uint32_t p50_us, p90_us, p99_us, max_us;
 };
 
-/* Generates load and blocks until the run is complete. Errors: INVALID; UNREACHABLE if a connection
- * could not be established or was lost. */
+/* Generates load until the run is complete or interrupted, and then waits for the requests in
+ * flight. Errors: INVALID; UNREACHABLE if a connection could not be established or was lost. */
 enum err load_run(const struct load_options *options, struct load_result *out,
                   struct errmsg *errmsg);
 

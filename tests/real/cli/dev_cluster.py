@@ -13,7 +13,7 @@ import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
-from cluster import free_port_base, wait_until  # noqa: E402
+from cluster import TIMEOUT, Cluster, free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from scheduling import serial  # noqa: E402
 
@@ -420,6 +420,59 @@ class Bench(unittest.TestCase):
 
     def test_unreachable_cluster(self):
         self.assertEqual(moonkeeper("bench", "-e", f"127.0.0.1:{free_port_base()}").returncode, 4)
+
+
+class BenchOnCluster(unittest.TestCase):
+    OTHER_KEYS = ["bench/000001", "bench/results"]
+
+    def setUp(self):
+        self.cluster = self.enterContext(Cluster(BINARY))
+        self.endpoints = ",".join(node.address() for node in self.cluster.nodes)
+        for key in self.OTHER_KEYS:
+            self.kv("set", key, "mine")
+
+    def kv(self, *arguments):
+        done = moonkeeper("kv", *arguments, "-e", self.endpoints, "-o", "simple")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
+    def start_bench(self):
+        """Returns the process once it has written more keys than one command deletes."""
+        argv = [BINARY, "bench", "--for", "1h", "-e", self.endpoints, "--timeout", "2s"]
+        process = subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment())
+        self.enterContext(process)
+        self.addCleanup(process.kill)
+        wait_until(lambda: int(self.kv("list", "bench/", "--count")) > 1500, TIMEOUT, "the keys")
+        return process
+
+    def assert_only_other_keys(self):
+        self.cluster.wait_settled()
+        self.assertEqual(int(self.kv("list", "bench/", "--count")), len(self.OTHER_KEYS))
+        for key in self.OTHER_KEYS:
+            self.assertEqual(self.kv("get", key).strip(), "mine")
+
+    def test_only_its_own_keys_are_deleted_at_the_end_or_after_a_signal(self):
+        done = moonkeeper("bench", "--for", "200ms", "-e", self.endpoints)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assert_only_other_keys()
+        for number in signal.SIGINT, signal.SIGTERM:
+            process = self.start_bench()
+            process.send_signal(number)
+            self.assertRegex(process.stderr.read(), r"interrupted\n$")
+            self.assertEqual(process.wait(TIMEOUT), 1)
+            self.assert_only_other_keys()
+
+    def test_printed_command_deletes_the_keys_that_remain(self):
+        process = self.start_bench()
+        for node in self.cluster.nodes:
+            node.kill()
+        command = re.search(r"run moonkeeper (kv delete .*)", process.stderr.read())[1]
+        self.assertNotEqual(process.wait(TIMEOUT), 0)
+        for node in self.cluster.nodes:
+            node.start()
+        self.cluster.wait_settled()
+        self.assertEqual(moonkeeper(*command.split()).returncode, 0)
+        self.assert_only_other_keys()
 
 
 class Demo(unittest.TestCase):
