@@ -11,7 +11,7 @@
 --   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group
 --   service.carrier     whether the holder stays while an interface has no carrier
---   service.probe       the setting `check`, which bundled:worker also has
+--   service.probe       the settings `check`, which bundled:worker also has, and `host_check`
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.guards      drop-in files that let a unit start only on the holder
@@ -25,6 +25,7 @@
 --   service.monitor     health problems
 local mk = require "moonkeeper"
 local groups = require "service.group"
+local probe = require "service.probe"
 local rollout = require "service.rollout"
 local schema = require "service.schema"
 local systemd = require "service.systemd"
@@ -69,6 +70,7 @@ mk.config.declare({
             return check_account(systemd.USER)
           end,
         },
+        host_check = probe.RULE,
         start_ms = { type = "integer", min = 100 },
         stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
       },
@@ -79,6 +81,8 @@ mk.config.declare({
     "services.*.addresses.*.interface",
     "services.*.check.http",
     "services.*.check.argv",
+    "services.*.host_check.http",
+    "services.*.host_check.argv",
   },
 })
 

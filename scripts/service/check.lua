@@ -17,18 +17,17 @@ local ACCOUNT_TIMEOUT_MS = 5000
 
 local check = {}
 
--- Verifies that the node may use the account of the group's `check`. Without this step, a node would learn
--- that the account is not allowed only after it has taken over the group and started the units.
+-- Verifies that the node may use the accounts of the group's checks. Without this step, a node
+-- would learn that an account is not allowed only after it has taken over and started the units.
 local function check_account(group)
-  local user = group.check and group.check.user
-  if not user then
-    return true
+  for _, user in ipairs(probe.list_users(group)) do
+    local ok, reason = run("`true`", { "true" }, { user = user, timeout_ms = ACCOUNT_TIMEOUT_MS })
+    if not ok then
+      local message = "%s; run systemctl enable --now moonkeeper-runner@%s.socket"
+      return nil, message:format(reason, user)
+    end
   end
-  local ok, reason = run("`true`", { "true" }, { user = user, timeout_ms = ACCOUNT_TIMEOUT_MS })
-  if ok then
-    return true
-  end
-  return nil, ("%s; run systemctl enable --now moonkeeper-runner@%s.socket"):format(reason, user)
+  return true
 end
 
 -- ---- addresses -----------------------------------------------------------------------------------
@@ -160,8 +159,14 @@ function check.node(group)
   if not is_up then
     return nil, reason
   end
-  -- Units run only on the holder, so service.inspection runs their check. An unmanaged group is not checked.
-  if group.has_units or group.may_be_detached then
+  if group.may_be_detached then -- An unmanaged group is not checked.
+    return true
+  end
+  local is_fit, failure = probe.run_host_check(group)
+  if not is_fit then
+    return nil, failure
+  end
+  if group.has_units then -- Units run only on the holder, so service.inspection runs their check.
     return true
   end
   return probe.run(group)

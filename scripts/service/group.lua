@@ -395,7 +395,9 @@ end
 -- Gives the singleton the texts for its health problems.
 local function describe_singleton(group)
   local remedy = "Repair the service or the interface; under systemd, install conf/systemd/vip.conf"
-  if group.has_units then
+  if group.host_check then
+    remedy = "Repair what has failed on this host, or exclude this node with the nodes setting"
+  elseif group.has_units then
     remedy = "Repair the unit or the interface, or exclude this node with the nodes setting"
   end
   mk.unstable.singleton.describe(group.singleton, group.title, remedy)

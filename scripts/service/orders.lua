@@ -7,6 +7,7 @@
 -- The pin is a record of another kind, so that the permission `operate` does not allow writing it.
 local mk = require "moonkeeper"
 local address = require "service.address"
+local probe = require "service.probe"
 
 -- Without its final slash, the prefix of the orders also matches the pins. One watch thus delivers both kinds
 -- in the sequence of their commits.
@@ -98,16 +99,16 @@ function orders.list_drain_reasons()
   return reasons
 end
 
---- Returns the units, the addresses and the account of the check of a group, or of an entry of the
---- configuration, as one string. Comparing such strings tells whether the parts have changed.
+--- Returns the units, the addresses and the accounts of the checks of a group, or of an entry
+--- of the configuration, as one string. Comparing such strings tells whether parts have changed.
 function orders.format_parts(entry)
   local words = { table.unpack(entry.units or {}) }
   for _, vip in ipairs(entry.addresses or {}) do
     local cidr = vip.cidr or address.parse(vip.address).cidr
     table.insert(words, cidr .. "@" .. mk.unstable.config.replace_with_source(vip.interface))
   end
-  if entry.check and entry.check.user then
-    table.insert(words, entry.check.user)
+  for _, user in ipairs(probe.list_users(entry)) do
+    table.insert(words, user)
   end
   return table.concat(words, " ")
 end

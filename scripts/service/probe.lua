@@ -51,20 +51,44 @@ local function check_http(url)
   return true
 end
 
---- Runs the entry's `check`, if it has one. Returns a true value, or nil and a message. The caller enforces
---- the timeout.
-function probe.run(entry)
-  if not entry.check then
+local function run_setting(setting, env)
+  if not setting then
     return true
   end
-  if entry.check.http then
-    return check_http(entry.check.http)
+  if setting.http then
+    return check_http(setting.http)
   end
   return run(
-    ("`%s`"):format(entry.check.argv[1]),
-    entry.check.argv,
-    { is_private = true, user = entry.check.user, env = entry.env }
+    ("`%s`"):format(setting.argv[1]),
+    setting.argv,
+    { is_private = true, user = setting.user, env = env }
   )
+end
+
+--- Runs the entry's `check`, if it has one. Returns a true value, or nil and a message. The caller
+--- enforces the timeout.
+function probe.run(entry)
+  return run_setting(entry.check, entry.env)
+end
+
+--- Like probe.run(), for the `host_check` of a service.
+function probe.run_host_check(entry)
+  local has_passed, reason = run_setting(entry.host_check)
+  if not has_passed then
+    return nil, "host_check: " .. reason
+  end
+  return true
+end
+
+--- Returns the accounts under which the checks of an entry run, other than the node's own.
+function probe.list_users(entry)
+  local users = {}
+  for _, name in ipairs { "check", "host_check" } do
+    if entry[name] and entry[name].user then
+      table.insert(users, entry[name].user)
+    end
+  end
+  return users
 end
 
 -- Returns the time by which the node has overslept a timer, which is the length of a pause.

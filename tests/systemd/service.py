@@ -402,14 +402,30 @@ class MountUsers(HostsTest):
                 self.assertTrue(all(map(host.processes, users)))
 
 
-class PromotionScripts(HostsTest):
-    """Runs the example of scripts/service.md."""
-
-    SCRIPT = """#!/bin/sh
+ROLE_SCRIPT = """#!/bin/sh
 sleep 0.2
 echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/run/roles
 [ ! -e /run/${0##*/}-fails ]
 """
+
+
+def deploy_promotion_scripts(hosts):
+    section = (SOURCE / "scripts/service.md").read_text().split("## Running promotion")[1]
+    unit, config = re.findall(r"```\w+\n(.*?)```", section, re.S)[:2]
+    for x in hosts.nodes:
+        x.write("/etc/systemd/system/primary.service", unit)
+        for name in "promote", "demote":
+            x.write(f"/usr/local/bin/{name}", ROLE_SCRIPT.replace("NODE", x.name))
+        x.write("/usr/local/bin/db-alive", "#!/bin/sh\n[ ! -e /run/db-down ]\n", mode="755")
+        x.sh(
+            "chmod +x /usr/local/bin/*mote; touch /run/roles; systemctl daemon-reload; "
+            "systemctl enable --now moonkeeper-runner@root.socket"
+        )
+    hosts.deploy("service", "bundled:service", config)
+
+
+class PromotionScripts(HostsTest):
+    """Runs the example of scripts/service.md."""
 
     def read_calls(self):
         """Returns the calls on all hosts in order, each as the host, the script and the number of addresses."""
@@ -429,17 +445,7 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
         return host
 
     def test_a_host_is_demoted_before_the_next_is_promoted(self):
-        section = (SOURCE / "scripts/service.md").read_text().split("## Running promotion")[1]
-        unit, config = re.findall(r"```\w+\n(.*?)```", section, re.S)[:2]
-        for x in self.hosts.nodes:
-            x.write("/etc/systemd/system/primary.service", unit)
-            for name in "promote", "demote":
-                x.write(f"/usr/local/bin/{name}", self.SCRIPT.replace("NODE", x.name))
-            x.sh(
-                "chmod +x /usr/local/bin/*mote; touch /run/roles; systemctl daemon-reload; "
-                "systemctl enable --now moonkeeper-runner@root.socket"
-            )
-        self.hosts.deploy("service", "bundled:service", config)
+        deploy_promotion_scripts(self.hosts)
         holder = self.expect_calls("n. promote 1")
 
         other = next(x for x in self.hosts.nodes if x is not holder)
@@ -466,6 +472,14 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
         kill_together(lambda: find_processes(holder, ["node"]))
         holder = self.expect_calls(f"{holder.name} demote 1", "n. promote 1")
 
+        broken, healthy = self.hosts.others(holder)
+        broken.sh("touch /run/db-down")
+        poll(lambda: "host_check" in str(broken.status()["problems"]), "the failed check")
+        holder.sh("touch /run/db-down")
+        holder = self.expect_calls(f"{holder.name} demote 1", f"{healthy.name} promote 1")
+        poll(lambda: "no_standby" in str(broken.status()["problems"]), "the lack of a standby")
+        self.hosts.each("rm -f /run/db-down")
+
         # Only systemd is left to run the script.
         switches = [
             next(holder.cgroup.glob(f"system.slice/**/{name}")) / "cgroup.freeze"
@@ -475,6 +489,23 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
             switch.write_text("1")
             self.addCleanup(switch.write_text, "0")
         self.expect_calls(f"{holder.name} demote .", "n. promote 1")
+
+
+class FailingPromotion(HostsTest):
+    """Runs the same example with a script that fails more often than systemd's start limit allows."""
+
+    host_count = 1
+
+    def test_host_is_promoted_once_the_script_succeeds(self):
+        (host,) = self.hosts.nodes
+        deploy_promotion_scripts(self.hosts)
+        host.eventually("systemctl is-active primary")
+        host.sh("touch /run/promote-fails; : >/run/roles")
+        self.assertFalse(host.succeeds("moonkeeper services restart primary"))
+        host.eventually("[ $(grep -c promote /run/roles) -gt 5 ]", seconds=180)
+        self.assertIn("primary.service", host.run("moonkeeper status").stdout)
+        host.sh("rm /run/promote-fails")
+        host.eventually("systemctl is-active primary", seconds=180)
 
 
 if __name__ == "__main__":

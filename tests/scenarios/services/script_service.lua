@@ -1167,3 +1167,70 @@ t.it("a service that fails to stop for a preferred node stays, with a warning [s
   request_move(c)
   hosts:wait_running(1, PARTS, 6000)
 end, LONG)
+
+t.describe("host_check [slow]", function()
+  -- Returns hosts on which the check fails for the nodes in the set `broken`.
+  local function start_checked(settings)
+    local entry = web(settings)
+    entry.host_check = { argv = { "db-alive" } }
+    local hosts, c = new(entry)
+    hosts.broken = {}
+    c:program("db-alive", function(node)
+      return { run_ms = 1, code = hosts.broken[node.id] and 1 or 0 }
+    end)
+    c:start()
+    hosts:wait_running(1, PARTS, 8000)
+    return hosts, c
+  end
+
+  local function find_problem(c, id, code)
+    for _, problem in ipairs(t.ok(c:node(id):status()).problems) do
+      if problem.code == code then
+        return problem
+      end
+    end
+  end
+
+  t.it("keeps a standby that fails it from taking the service", function()
+    local hosts <close>, c = start_checked()
+    hosts.broken[2] = true
+    c:run_for(8000)
+    t.match(t.ok(find_problem(c, 2, "app_report")).cause, "web: host_check: `db%-alive`")
+    c:drain(1)
+    hosts:wait_running(3, PARTS, 3000)
+    t.eq(hosts.net:count_periods(UNIT), 2)
+  end)
+
+  t.it("moves the service after `fall` failures, and back after `rise` passes", function()
+    local hosts <close>, c = start_checked { interval_ms = 500, fall = 6, rise = 10 }
+    c:run_for(10000) -- A failure directly after a start would keep the service from returning.
+    hosts.broken[1] = true
+    c:run_for(2400)
+    expect_undisturbed(hosts.net)
+    hosts:wait_running(2, PARTS, 2000)
+    hosts.broken[1] = nil
+    c:run_for(4400)
+    t.ok(hosts.net:find(UNIT, 2))
+    hosts:wait_running(1, PARTS, 20000)
+  end)
+
+  t.it("reports the lack of a standby, and stops the service if all nodes fail it", function()
+    local hosts <close>, c = start_checked()
+    hosts.broken = { [2] = true, [3] = true }
+    c:run_for(20000)
+    t.match(t.ok(find_problem(c, 2, "no_standby")).cause, "web has no healthy standby")
+    hosts.broken[1] = true
+    c:run_for(5000)
+    t.eq(hosts.net:find(UNIT), nil)
+    hosts.broken[3] = nil
+    hosts:wait_running(3, PARTS, 5000)
+    t.eq(hosts.net:count_periods(UNIT), 2)
+  end)
+
+  t.it("does not replace `check`", function()
+    local hosts <close> = start_checked { check = { http = "http://service/" } }
+    hosts.c:run_for(3000)
+    hosts.sick = 1
+    hosts:wait_running(2, PARTS, 5000)
+  end)
+end)
