@@ -247,17 +247,78 @@ local function has_failed_run(record)
   return record.last_failed ~= nil and record.last_failed.successes == record.counts.ok
 end
 
-local function suggest_remedy(kind)
+-- Returns the time of the job's latest slot that has become due since its last success, or nil. A
+-- schedule can only be followed forward, and may have millions of such slots, hence the search.
+local function find_latest_due_slot(kind, job)
+  local schedule = mk.cron.parse(job.schedule, { tz = job.tz })
+  local now_ms = mk.unstable.cluster.median_wall_ms()
+  local latest_ms = kind.record.cursor and find_due_slot(kind.record, schedule)
+  if not latest_ms or latest_ms > now_ms then
+    return nil
+  end
+  local limit_ms = now_ms -- No slot between this time and the present is due.
+  while latest_ms < limit_ms do
+    local middle_ms = (latest_ms + limit_ms) // 2
+    local next_ms = schedule:next(middle_ms)
+    if next_ms and next_ms <= now_ms then
+      latest_ms = next_ms
+    else
+      limit_ms = middle_ms
+    end
+  end
+  return latest_ms
+end
+
+-- Returns the ID of the failed run with the greatest slot in the job's history, or nil.
+local function find_last_failed_id(kind)
+  local args = { queue = kind.queue, kind = kind.name, state = "failed" }
+  local id
+  repeat
+    local page = mk.raft.query("mk.jobs", "ids", args, { read = "local" })
+    if not page then
+      return nil -- The next examination tries again.
+    end
+    id = page.ids[#page.ids] or id
+    args.after = page.next
+  until not page.next
+  return id
+end
+
+-- Returns the slot that the operator should run, as a time in UTC, or nil if there is none. A run
+-- that awaits a retry does not count, because its work would be done twice.
+local function find_unfinished_slot(kind, job)
+  local failure = kind.record.failure
+  if not failure then
+    local slot_ms = find_latest_due_slot(kind, job)
+    return slot_ms and plan.format_slot(slot_ms)
+  end
+  local id = failure.id
+  if failure.is_retrying then
+    id = has_failed_run(kind.record) and find_last_failed_id(kind)
+  end
+  return id and id:match "/(%d+%-%d+%-%d+T[%d:]+Z)[^/]*$" -- omits the suffix of a manual run
+end
+
+local function suggest_remedy(kind, job)
   if kind.waits_for then
     return "To cancel that run, use " .. format_command(kind, "cancel", kind.waits_for)
   end
   if kind.record.running > 0 then
     return ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
   end
-  return (
-    "To try again, use %s. "
-    .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
-  ):format(format_command(kind, "run"), mk.info().app)
+  local rollback = "If a deployment caused the failure, run moonkeeper apps rollback "
+    .. mk.info().app
+  local slot = find_unfinished_slot(kind, job)
+  if not slot then
+    return rollback
+  end
+  -- A run without --slot would end the problem, but do the work of the present time instead.
+  local command = format_command(kind, "run", ("%s --slot %s"):format(kind.name, slot))
+  local purpose = "To try again"
+  if kind.record.current then -- Until then, the manual run could be skipped.
+    purpose = "To try again once the current run has ended"
+  end
+  return ("%s, use %s. %s"):format(purpose, command, rollback)
 end
 
 -- Returns a problem if the job is failing, behind schedule or overdue.
@@ -279,7 +340,7 @@ local function describe_health(kind, job)
       kind.name,
       obstacle or "is overdue: no run has succeeded since it was due"
     ),
-    remedy = ("See %s. %s"):format(format_command(kind, "history"), suggest_remedy(kind)),
+    remedy = ("See %s. %s"):format(format_command(kind, "history"), suggest_remedy(kind, job)),
   }
 end
 

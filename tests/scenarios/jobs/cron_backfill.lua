@@ -92,6 +92,52 @@ for name, slot in pairs { past = "2021-01-01T03:00:00Z", future = "2030-01-01T03
   end)
 end
 
+t.describe("the remedy", function()
+  -- Returns the slot that the remedy names after some time.
+  local function find_slot(c, after_ms)
+    c:run_for(after_ms)
+    for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+      if problem.subject == "cron/a" then
+        t.ok(not problem.remedy:find "cron run a%.", problem.remedy)
+        return problem.remedy:match "moonkeeper cron run a %-%-slot (%S+)%. "
+      end
+    end
+    t.fail "the job has no problem"
+  end
+
+  t.it("names the failed slot in UTC, also after runs for other slots", function()
+    local c <close> = start(
+      { schedule = "0 13 * * *", tz = "Europe/Berlin" },
+      { code = 1, run_ms = 1 }
+    )
+    t.eq(find_slot(c, 10000), "2024-01-01T12:00:00Z")
+    run(c, OLD_SLOT, 0)
+    t.eq(find_slot(c, 0), "2024-01-01T12:00:00Z")
+    run(c, "2024-01-01T12:00:00Z", 1)
+    t.eq(find_slot(c, 0), "2024-01-01T12:00:00Z")
+    t.eq(run(c, "2024-01-01T12:00:00Z", 0), nil)
+  end)
+
+  t.it("names a failed run instead of one that awaits a retry [slow]", function()
+    local job = { schedule = "* * * * *", retries = 1, retry_ms = 20000 }
+    local c <close> = start(job, { code = 1, run_ms = 1 })
+    t.eq(find_slot(c, 10000), nil)
+    t.eq(find_slot(c, 60000), "2024-01-01T12:00:00Z")
+    t.eq(cron.states(c, "a"), { "12:00 failed", "12:01 queued" })
+    t.match(c:node(1):status().problems[1].remedy, "once the current run has ended")
+  end, { timeout_ms = cron.HOUR })
+
+  t.it("names the latest slot that was due if no run has failed [slow]", function()
+    local job = { schedule = "0 12 * * *", missed = "skip", overdue_ms = 1000 }
+    local c <close> = start(job, { run_ms = 1 })
+    c:stop(1)
+    c:set_wall(nil, cron.time "2024-03-05 11:00")
+    t.ok(c:restart(1))
+    t.eq(find_slot(c, 5000), "2024-03-04T12:00:00Z")
+    t.eq(run(c, "2024-03-04T12:00:00Z", 0), nil)
+  end)
+end)
+
 t.it("a scheduled success counts after a backfill has failed", function()
   local c <close> = start({ overdue_ms = 1000 }, {})
   t.eq(run(c, OLD_SLOT, 1), "warning")
