@@ -451,7 +451,10 @@ class Upgrade(HostsTest):
         # The commit hook of the README has no on_gap, so an operator must acknowledge the missed entries.
         host.sh(
             self.wait(
-                lambda: re.search(r"moonkeeper apps hooks skip hooks \d+", str(host.status())),
+                lambda: re.search(
+                    r"moonkeeper apps hooks skip .*?(?=\. )",
+                    "\n".join(x["remedy"] for x in (host.status() or {}).get("problems", ())),
+                ),
                 "the gap",
             )[0]
         )

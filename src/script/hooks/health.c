@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/shell_word.h"
 #include "base/text.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/app_state.h"
@@ -174,6 +175,14 @@ bool hook_is_call_reported(const struct task *task)
            (task->parent != NULL && is_callback_reported(task->parent->callback_problem));
 }
 
+/* Appends the command that skips an index for one hook. Without --hook, it would also affect the
+ * app's other hooks, which often fail on the same entry or have the same gap. */
+static void format_skip(const char *app, const char *hook, uint64_t index, struct buffer *out)
+{
+    buffer_add_format(out, "moonkeeper apps hooks skip %s %" PRIu64 " --hook ", app, index);
+    shell_word_add(out, hook);
+}
+
 static void report_failing(const struct hook *hook, struct problems *out)
 {
     const struct hook_failures *f = &hook->failures;
@@ -186,6 +195,8 @@ static void report_failing(const struct hook *hook, struct problems *out)
                      f->message);
         return;
     }
+    struct buffer skip = {0};
+    format_skip(hook->app->name, hook->name, f->index, &skip);
     if (hook->commits.is_gap_called) {
         struct problem *problem = problems_add(
             out, PROBLEM_HOOK_FAILING, label.subject,
@@ -194,19 +205,20 @@ static void report_failing(const struct hook *hook, struct problems *out)
         problem_set_remedy(
             problem,
             "Fix the cause or deploy a corrected version; the call is repeated. To leave the whole "
-            "gap unhandled, run moonkeeper apps hooks skip %s %" PRIu64,
-            hook->app->name, f->index);
-        return;
+            "gap unhandled, run %s",
+            buffer_text(&skip));
+    } else {
+        struct problem *problem = problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
+                                               "%s keeps failing on entry %" PRIu64 ": %s",
+                                               label.text, f->index, f->message);
+        problem_set_remedy(
+            problem,
+            "Fix the cause or deploy a corrected version; the call is repeated. To see the entry, "
+            "run moonkeeper log DATA_DIR -o json --args --from %" PRIu64 " --to %" PRIu64
+            ". To give up on it, run %s",
+            f->index, f->index, buffer_text(&skip));
     }
-    struct problem *problem =
-        problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
-                     "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message);
-    problem_set_remedy(
-        problem,
-        "Fix the cause or deploy a corrected version; the call is repeated. To see the entry, "
-        "run moonkeeper log DATA_DIR -o json --args --from %" PRIu64 " --to %" PRIu64
-        ". To give up on it, run moonkeeper apps hooks skip %s %" PRIu64,
-        f->index, f->index, hook->app->name, f->index);
+    buffer_close(&skip);
 }
 
 static void report_unreadable(const struct hook *hook, struct problems *out)
@@ -241,13 +253,16 @@ static struct hook_label label_gap(const struct script_host *host, const struct 
 static void report_gap(const struct script_host *host, const struct gap *gap, struct problems *out)
 {
     const struct hook_label label = label_gap(host, gap);
+    struct buffer skip = {0};
+    format_skip(gap->app, gap->hook, gap->lost.last, &skip);
     problem_set_remedy(problems_add(out, PROBLEM_HOOK_GAP, label.subject,
                                     "%s has missed entries between %" PRIu64 " and %" PRIu64
                                     ", which were no longer in this node's log",
                                     label.text, gap->lost.first, gap->lost.last),
-                       "Repair what the hook maintains on this node, and run moonkeeper apps hooks "
-                       "skip %s %" PRIu64 ". An app can handle gaps with the option on_gap",
-                       gap->app, gap->lost.last);
+                       "Repair what the hook maintains on this node, and run %s --node %s. An app "
+                       "can handle gaps with the option on_gap",
+                       buffer_text(&skip), host->node_id);
+    buffer_close(&skip);
 }
 
 static void report_unmatched(const struct hook *hook, struct problems *out)
