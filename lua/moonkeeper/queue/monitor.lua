@@ -134,7 +134,8 @@ local function check_secret(queue, name)
     return nil
   end
   return {
-    remedy = "Provide the value and run moonkeeper apps reload, or exclude this node from the job",
+    remedy = "Provide the value and run moonkeeper apps reload on that host, or exclude this node "
+      .. "from the job",
     cause = ("%s cannot run on this node: %s"):format(
       queue.hooks.describe { kind = name },
       definition.missing_secret

@@ -153,7 +153,8 @@ local function check_stranded(status)
   return {
     after_ms = status.overdue_ms or STRANDED_MS,
     cause = format_count(status, status.stranded) .. " in the queue cannot run on any online node",
-    remedy = "Start a node with the required label and kind, or use "
+    remedy = "Start a node with the required label and kind. To cancel all queued tasks of this "
+      .. "kind, including those that could run, use "
       .. format_command(status, "cancel --state queued --kind"),
   }
 end

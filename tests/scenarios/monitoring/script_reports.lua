@@ -288,7 +288,8 @@ problem app/failed/tasks/(none) warning: app "app": 1 task without a kind failed
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 8
 metric tasks_queued{kind="ok",queue="tasks"} 1
 problem app/stranded/tasks/ok error: app "app": 1 task of kind ok in the queue cannot run on any online node.
-    Start a node with the required label and kind, or use moonkeeper tasks cancel --state queued --kind ok
+    Start a node with the required label and kind. To cancel all queued tasks of this kind, including those
+    that could run, use moonkeeper tasks cancel --state queued --kind ok
 > c:propose("mk.jobs", "cancel", { queue = "tasks", id = id }) wait(4)
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 0
 metric tasks_queued{kind="ok",queue="tasks"} 0
