@@ -2,6 +2,7 @@
 """Tests programs that run as other users, on three hosts."""
 import contextlib
 import os
+import re
 import pathlib
 import queue
 import signal
@@ -12,6 +13,7 @@ import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import TIMEOUT, wait_until  # noqa: E402
+from remedy import wait_advice  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
 from unkillable import unkillable  # noqa: E402
 from virtual_ip import kill_together, send_signal  # noqa: E402
@@ -233,6 +235,14 @@ class Runner(HostsTest):
         first.sh(ALLOW)
         second.sh(DISALLOW)
         self.assertIs(self.instances.wait_start(), first)
+
+    def test_remedy_starts_work_whose_account_no_host_allows(self):
+        host = self.start_worker()
+        self.hosts.each(DISALLOW)
+        advice = wait_advice(host, "app_report", "On each host")
+        wait_until(lambda: self.instances.count_running() == 0, TIMEOUT, "the work to stop")
+        self.hosts.each(re.search(r"run: (.*)", advice)[1])
+        wait_until(lambda: self.instances.count_running() == 1, TIMEOUT, "the work to start")
 
     def test_no_overlap_when_a_process_is_killed(self):
         host = self.start_worker()

@@ -13,6 +13,7 @@ import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import web_service  # noqa: E402
+from remedy import find_command, wait_advice  # noqa: E402
 from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
 from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
 from web_service import (
@@ -128,6 +129,18 @@ class Service(HostsTest):
             self.assertNotEqual(host.processes("nginx.service"), before)
             self.assertEqual([x for x in self.hosts.nodes if is_mounted(x)], [host])
         self.assertIn("data.mount has not stopped", host.sh("moonkeeper events"))
+
+    def test_service_that_can_neither_stop_nor_start_is_moved_by_hand(self):
+        host = self.holder
+        host.sh(f"systemd-run --unit=shell -p Type=forking sh -c 'cd {MOUNT_POINT}; sleep 600 &'")
+        host.write(DROP_IN, "[Service]\nExecStartPre=false\n")
+        self.addCleanup(host.sh, f"rm {DROP_IN}; systemctl daemon-reload")
+        host.sh("systemctl daemon-reload")
+        self.assertFalse(host.succeeds("moonkeeper singletons move service/web"))
+        advice = wait_advice(host, "app_report", "neither stop nor start")
+        host.sh(f"systemctl stop shell '{MOUNT_UNIT}'")
+        host.sh(["moonkeeper", *find_command(advice, "singletons move")])
+        self.expect_move()
 
     def test_commands_stop_start_and_restart_the_service(self):
         host = self.holder
@@ -289,9 +302,22 @@ class Service(HostsTest):
         self.wait_problem(
             standby, "ddata.mount is running on this node, which does not hold the service web"
         )
+        advice = wait_advice(standby, "app_report", "is running on this node")
+        standby.sh(re.search(r"on that host: (.*?)\. ", advice)[1])
+        self.assertFalse(is_mounted(standby))
+        standby.sh(f"systemctl start '{MOUNT_UNIT}'")
+        self.assertTrue(is_mounted(standby))
         standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
         self.assertIs(wait_ready(self.hosts, after_fault=True), self.holder)
+
+    def test_standby_without_watchdogs_takes_the_service_after_the_remedy(self):
+        standby = self.hosts.others(self.holder)[0]
+        standby.sh("systemctl service-watchdogs no; systemctl restart moonkeeper")
+        self.wait_problem(standby, "systemd ignores watchdog timers")
+        standby.sh(re.search(r"timers; run ([\w -]+)", str(standby.status()["problems"]))[1])
+        standby.eventually(f"moonkeeper singletons move service/web {standby.name}")
+        self.assertIs(wait_moved(self.hosts, self.holder), standby)
 
     def test_unmanaged_service_needs_no_node(self):
         # An earlier test may have just interrupted a cleanup. The service clears that problem within

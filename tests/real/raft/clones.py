@@ -13,6 +13,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import SHORT_ELECTION_MS, Cluster, Node, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from remedy import find_command, wait_advice  # noqa: E402
 
 DEGRADED = 9
 APP = """local mk = require "moonkeeper"
@@ -188,6 +189,24 @@ class Addresses(ClusterTest):
             wait_until(lambda: not quarantine(clone) and running_apps(clone), 20, "scripts to run")
 
 
+class OlderCopy(ClusterTest):
+    def test_transfer_lets_the_node_catch_up(self):
+        node = self.followers[0]
+        node.stop()
+        copy_directory(node.data, node.data + ".old")
+        node.start()
+        self.run_ok(self.leader, "kv", "put", "key", "newer")
+        self.cluster.wait_settled()
+        node.stop()
+        copy_directory(node.data + ".old", node.data)
+        node.start()
+        transfer = find_command(wait_advice(node, "quarantined"), "transfer")
+        self.assertIn("run moonkeeper transfer", wait_advice(self.leader, "peer_unreachable"))
+        self.run_ok(self.leader, *transfer)
+        self.await_service()
+        self.assertEqual(self.run_ok(node, "kv", "get", "key", "--read", "local"), "newer")
+
+
 class Rollback(ClusterTest):
     def setUp(self):
         """Leaves the former leader running alone, with the only copy of an acknowledged write."""
@@ -214,7 +233,8 @@ class Rollback(ClusterTest):
         self.await_service()
         self.assertEqual(self.run_ok(self.victim, "kv", "get", "key"), "precious")
 
-    def test_contradicted_node_preserves_its_data(self):
+    def contradict(self):
+        """Lets the other nodes elect a leader that lacks the write. Returns the node that has it."""
         survivor = self.leader
         pid = survivor.node_pid()
         os.kill(pid, signal.SIGSTOP)
@@ -223,6 +243,21 @@ class Rollback(ClusterTest):
         self.cluster.wait_leader(among=self.followers)
         os.kill(pid, signal.SIGCONT)
         self.await_quarantine(survivor, "log_conflict", "moonkeeper recover")
+        return survivor
+
+    def test_contradicted_node_is_replaced(self):
+        survivor = self.contradict()
+        advice = wait_advice(survivor, "quarantined", "stop this node and run")
+        survivor.stop()
+        self.cluster.wait_offline(survivor)
+        self.run_ok(self.absent, *find_command(advice, "members replace"))
+        shutil.rmtree(survivor.data)
+        survivor.start()
+        self.await_service()
+        self.run_ok(survivor, "kv", "put", "key", "new")
+
+    def test_contradicted_node_preserves_its_data(self):
+        survivor = self.contradict()
         done = moonkeeper("-e", survivor.address(), "status")
         self.assertEqual(done.returncode, DEGRADED)
         self.assertIn(f"{survivor.name}: node is quarantined: log conflict", done.stdout)

@@ -12,6 +12,7 @@ import urllib.request
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
+from remedy import find_command  # noqa: E402
 
 
 def put(node, key, value, seconds=2):
@@ -107,9 +108,8 @@ def test_skip_when_all_nodes_are_stuck(binary):
         offline.start()
         wait_until(lambda: stuck(offline), 20, "the stopped node to restart")
 
-        wait_until(
-            lambda: command(c, "log", "skip", str(entry["index"])).returncode == 0, 20, "the skip"
-        )
+        skip = find_command(entry["message"], "log skip")
+        wait_until(lambda: command(c, *skip).returncode == 0, 20, "the skip")
         for x in c.nodes:
             wait_until(lambda: x.status() and not stuck(x), 20, f"{x.name} to resume")
             assert put(x, x.name, "after", 10)
