@@ -42,8 +42,8 @@ local function clear_unfired(self)
   end
 end
 
--- By name, the task of the last durable timer that its own call has canceled. The next timer of
--- that name must wait until the task has stored the call.
+-- By name, the task of the last durable timer that was canceled before it had stored a call. The
+-- next timer of that name must wait for that task.
 local predecessors = setmetatable({}, { __mode = "v" })
 
 -- Returns true in the call of a durable timer, except in the cleanup of an interrupted call.
@@ -58,10 +58,12 @@ function Timer:cancel()
   end
   clear_unfired(self)
   self.is_canceled = true
+  if self.call then
+    predecessors[self.name] = self.task
+  end
   if is_in_call(self) then
     -- The timer's task has yet to store this call, and then ends by itself.
     self.is_canceled_by_call = true
-    predecessors[self.name] = self.task
     self.call:cancel("timer canceled")
   else
     self.task:cancel("timer canceled")
@@ -111,6 +113,11 @@ local function describe_failure(call)
   return nil
 end
 
+-- Returns true if the call of a durable timer, which has not failed, need not be repeated.
+local function counts_as_made(self)
+  return self.is_canceled_by_call or (self.call:is_done() and not core.failed(self.call))
+end
+
 -- A durable timer stores the start of its last successful call in the cluster, so that its schedule continues
 -- on the next holder of the work; see timer/record.lua.
 local function run_durable(self, ms, fn, work)
@@ -128,7 +135,7 @@ local function run_durable(self, ms, fn, work)
     local failure = self.call and describe_failure(self.call)
     if failure then
       record:store_failure(failure)
-    elseif self.call and self.is_canceled_by_call then
+    elseif self.call and counts_as_made(self) then
       record:try_store(start_ms)
     end
   end)
@@ -138,13 +145,14 @@ local function run_durable(self, ms, fn, work)
     local call = core.spawn_named("timer", callback.call, fn)
     self.call = call
     core.wait_task(call)
-    self.call = nil
     local failure = describe_failure(call)
     if failure then
+      self.call = nil
       record:store_failure(failure)
-    elseif not core.failed(call) or self.is_canceled_by_call then
-      record:store(start_ms)
+    elseif counts_as_made(self) then
+      record:store(start_ms) -- If this task is canceled meanwhile, its deferred function writes.
     end
+    self.call = nil
   end)
 end
 

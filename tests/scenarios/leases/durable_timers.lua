@@ -351,6 +351,20 @@ for name, step in pairs {
   end, LONG)
 end
 
+t.it("counts a call after which its owner replaces the timer at once [slow]", function()
+  local cluster <close> = source_app.start [[mk.while_leader("digest", function()
+    while true do
+      local done = mk.task.event()
+      local _ <close> = mk.timer.every(10000, function()
+        note "call" done:set()
+      end, { durable = "d" })
+      done:wait()
+    end
+  end)]]
+  cluster:run_for(35000)
+  t.eq(source_app.list_notes(cluster), { "call", "call", "call" })
+end, LONG)
+
 t.it("counts a call that cancels the timer and ends the enclosing block [slow]", function()
   local cluster <close> = source_app.start [[mk.while_leader("digest", function()
     while true do
