@@ -212,6 +212,7 @@ function task.map(list, limit, fn)
   local results = {}
   local errors = {}
   local count = #list
+  local _ <close> = conflicts.watch_map(list)
   run_block("map", run_calls, list, count, limit, fn, results, errors)
   if next(errors) then
     local err = select_error(errors, count)

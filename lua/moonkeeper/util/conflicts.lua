@@ -21,6 +21,7 @@ local conflicts = {}
 --- first caused a conflict. All calls for the batch share this table.
 
 local required_versions = setmetatable({}, WEAK_KEYS) -- by error, what its write has required of the key
+local mapped_lists = setmetatable({}, WEAK_KEYS) -- by error, the list of the map that it has ended
 local batches = setmetatable({}, WEAK_KEYS) ---@type table<mk.Task, conflicts.Batch>
 
 local function name_version(key, version)
@@ -82,6 +83,24 @@ end
 --- Declares that no repetition can cure a command's conflict, which is therefore no lost update.
 function conflicts.note_final(err)
   required_versions[err] = { 0 } -- as for the creation of a key that exists
+end
+
+local Map = {}
+
+function Map:__close(err)
+  if type(err) == "table" then
+    mapped_lists[err] = self.list
+  end
+end
+
+--- Returns a value that mk.task.map closes, so that has_ended_map() learns of a raised error.
+function conflicts.watch_map(list)
+  return setmetatable({ list = list }, Map)
+end
+
+--- Returns true if a call of mk.task.map over this list has raised the error.
+function conflicts.has_ended_map(err, list)
+  return mapped_lists[err] == list
 end
 
 --- Declares that the current task and its descendants handle these items of a backlog.

@@ -268,6 +268,16 @@ t.it("calls of a map that defeat each other are repeated one at a time [slow]", 
   t.eq(count_changes("mk.task.map({ table.unpack(batch) }, 2, add_one)", write), { 3, "2 1 1" })
 end)
 
+t.it("a lost update divides the batch even if the handler raises it [slow]", function()
+  for _, handler in ipairs {
+    "assert(mk.task.map(batch, 2, add_one))",
+    "mk.task.map(batch, 2, function() assert(add_one()) end)",
+  } do
+    t.eq(count_changes(handler, write), { 3, "2 1 1" })
+    t.eq(count_changes(handler, write_together), { 3, "2 1 1" })
+  end
+end)
+
 t.it("a lost update does not divide a transaction that was handled as a whole [slow]", function()
   local function send(c, ...)
     write_together(c, ...)
@@ -275,6 +285,7 @@ t.it("a lost update does not divide a transaction that was handled as a whole [s
     t.ok(c:propose("kv", "set", { key = "total", value = 10 }))
   end
   t.eq(count_changes("add(#batch)", send), { 12, "2 2" })
+  t.eq(count_changes("mk.task.map(batch, 2, tostring) and assert(add(2))", send), { 12, "2 2" })
 end)
 
 t.it("a change of a split transaction is repeated after its own lost update [slow]", function()

@@ -137,6 +137,7 @@ end
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
 ---@field next_change integer? Position in the current transaction, if each of its changes is a call.
+---@field must_split boolean? True if the last call has raised a lost update, and can be divided.
 ---@field first_conflicts table? State of util/conflicts.lua for the current batch.
 local Consumer = {}
 Consumer.__index = Consumer
@@ -192,6 +193,24 @@ local function is_one_transaction(items)
   return items[1].index == items[#items].index
 end
 
+-- Returns true if the items can be delivered in smaller parts after a lost update. Only a map over
+-- all changes shows that the handler treats those of one transaction independently.
+local function can_split(items, is_from_map)
+  return not is_one_transaction(items) or (#items > 1 and is_from_map)
+end
+
+-- Notes in `consumer.must_split` whether the handler has raised a lost update that calls for a split.
+-- Unlike pcall, closing this leaves the error and its traceback to the task.
+local RaisedConflict = {}
+
+function RaisedConflict:__close(err)
+  if conflicts.is_lost_update(err) then
+    local is_from_map = core.map_errors()[self.changes] == err
+      or conflicts.has_ended_map(err, self.changes)
+    self.consumer.must_split = can_split(self.items, is_from_map)
+  end
+end
+
 -- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for
 -- a retry, SPLIT if it must receive them in smaller parts, or any other value if it has handled
 -- them. Raises the handler's error.
@@ -210,6 +229,8 @@ function Consumer:call_handler(items, is_partial)
     end
   end
   conflicts.begin_batch(items, self.first_conflicts)
+  local call = { consumer = self, items = items, changes = changes }
+  local _ <close> = setmetatable(call, RaisedConflict)
   local result, err = self.handler(changes, self.lead)
   if getmetatable(result) == Retry then
     return result
@@ -229,9 +250,7 @@ function Consumer:call_handler(items, is_partial)
     end
     return SPLIT
   end
-  -- Only a map shows that the handler treats the changes of a transaction independently.
-  local can_split = not is_one_transaction(items) or (#items > 1 and is_from_map)
-  if can_split then
+  if can_split(items, is_from_map) then
     return SPLIT
   end
   core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
@@ -247,7 +266,13 @@ end
 -- Calls the handler in a separate task. Returns true and the result of call_handler(), or false, the error
 -- and its public text. `is_partial` is true for a single change after which its transaction continues.
 function Consumer:supervise_call(items, is_partial)
-  return supervise("subscription " .. self.name, self.call_handler, self, items, is_partial)
+  self.must_split = false
+  local where = "subscription " .. self.name
+  local ok, result, text = supervise(where, self.call_handler, self, items, is_partial)
+  if self.must_split then
+    return true, SPLIT
+  end
+  return ok, result, text
 end
 
 -- Like supervise_call(), but splits a single transaction into its changes if the handler requires that.
