@@ -12,8 +12,6 @@ local receiver = require "notify.receiver"
 
 local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
 local NOTE_MS = 1000 -- time for which a message waits for its note
--- Hosts that boot together get this long to find each other before a missing quorum is reported.
-local BOOT_MS = 60000
 local CHANGES_MAX = 100
 local HOOK = { name = "notify" }
 local UNRESOLVED <const> = false
@@ -121,7 +119,7 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
     if noted then
       change.event = noted
     else
-      change.ended:wait(math.max(0, BOOT_MS - mk.info().uptime_ms))
+      change.ended:wait(math.max(0, problems.BOOT_MS - mk.info().uptime_ms))
     end
     if change.event.state == "pending" and not change.ended.is_set then
       queue_loss(change)

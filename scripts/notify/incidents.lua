@@ -248,9 +248,19 @@ function Tracker:update_ages(survey)
   self.since_ms = since_ms
 end
 
-function Tracker:is_confirmed(name, report)
+-- Returns true if each node that reports an incident is still waiting for another host to boot.
+local function awaits_boot(report, survey)
+  for _, node in ipairs(report.nodes) do
+    if not problems.awaits_boot(report.problem, survey.statuses[node]) then
+      return false
+    end
+  end
+  return true
+end
+
+function Tracker:is_confirmed(name, report, survey)
   local since_ms = self.since_ms[name]
-  if not since_ms then
+  if not since_ms or awaits_boot(report, survey) then
     return false
   end
   local needed_ms =
@@ -264,7 +274,7 @@ function Tracker:on_reported(name, incident, report, survey)
     return cron_runs.find_failure(report.problem, survey.statuses[report.node])
   end
   if not incident then
-    if self:is_confirmed(name, report) then
+    if self:is_confirmed(name, report, survey) then
       self:announce(name, NO_INCIDENT, report, find_run())
     end
     return

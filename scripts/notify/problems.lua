@@ -2,6 +2,10 @@
 -- A problem has the fields code, subject, severity, cause and remedy, as in `moonkeeper status`.
 local problems = {}
 
+-- Hosts that boot together get this long to find each other, before a node reports that it lacks
+-- the quorum or a member.
+problems.BOOT_MS = 60000
+
 -- A problem must last this long. A node that has just reconnected reports its outage for a moment.
 local CONFIRM_MS = 1000
 -- A critical problem must last longer, because every start and election causes one for a short time. This
@@ -118,6 +122,20 @@ end
 --- Returns true if the node that has this problem may not be listing all of its other problems.
 function problems.is_transition(problem)
   return IS_TRANSITION[problem.code] == true
+end
+
+--- Returns true if a node's problem only says that another host has not booted yet.
+---@param status table The status of that node.
+function problems.awaits_boot(problem, status)
+  if problem.code ~= "peer_unreachable" or status.uptime_ms >= problems.BOOT_MS then
+    return false
+  end
+  for _, peer in ipairs(status.peers) do
+    if peer.id == problem.subject then
+      return peer.was_heard == false -- Release 0.10 lacks the field.
+    end
+  end
+  return false
 end
 
 --- Returns how long a node's problem must last before the leader sends it.

@@ -89,6 +89,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         put_u64_or_nil(out, "rtt_us", round_trip_us > 0, round_trip_us);
         put_text_or_nil(out, "mode", is_leader ? progress_name(p->mode) : NULL);
         write_bool_field(out, "online", link != NULL && link->up);
+        write_bool_field(out, "was_heard", link != NULL && link->health.was_heard);
         put_link_error(n, out, p->id);
         put_text_or_nil(out, "duplicate", transport_find_duplicate(n->ports.transport, p->id));
         map_end(map);

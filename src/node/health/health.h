@@ -30,6 +30,7 @@ struct stall {
 
 struct peer_health {
     bool heard;      /* A frame has arrived since the last sample. */
+    bool was_heard;  /* A frame has arrived since the start of this process. */
     bool is_unheard; /* Since the last sample, the peer has reported that it receives no frames. */
     uint64_t inbound_silence_us; /* Time without a frame from the peer. */
     /* How long the peer has been reporting that it receives no frames. */

@@ -63,7 +63,7 @@ void health_on_frame(struct node *n, raft_id from)
 {
     struct peer_link *link = peers_find(n, from);
     if (link != NULL) {
-        link->health.heard = true;
+        link->health.heard = link->health.was_heard = true;
         link->health.inbound_silence_us = 0;
     }
 }

@@ -112,6 +112,37 @@ t.describe("a node that returns alone [slow]", function()
     end, LONG)
   end
 
+  for _, second_ms in ipairs { 0, 37000 } do
+    t.it(("sends nothing if the hosts boot after 0, %d and 45000 ms"):format(second_ms), function()
+      local c <close> = start_with_notify()
+      cut_power(c)
+      c:restart(1)
+      c:run_for(second_ms)
+      c:restart(2)
+      c:run_for(45000 - second_ms)
+      c:restart(3)
+      c:run_for(2 * ALARM_MS)
+      t.eq(list_messages(c), {})
+    end, LONG)
+  end
+
+  t.it("reports a member that does not return, or that fails after its return", function()
+    for _, has_returned in ipairs { false, true } do
+      local c <close> = start_with_notify()
+      cut_power(c)
+      c:restart(1)
+      c:restart(2)
+      c:wait_leader()
+      if has_returned then
+        c:restart(3)
+        c:run_for(2000)
+        c:crash(3, { host = true })
+      end
+      c:run_for(has_returned and 15000 or ALARM_MS + 5000)
+      t.match(mk.json.encode(c:http_requests(URL)), "n3 is unreachable")
+    end
+  end, LONG)
+
   t.it("reports the recovery although it cannot write its note", function()
     local c <close> = start_with_notify { "quorum_lost", "quorum_regained" }
     cut_power(c)
