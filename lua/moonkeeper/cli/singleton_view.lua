@@ -56,13 +56,15 @@ local ALL = { "all", false, "apply the command to all of them", "a" }
 local View = {}
 View.__index = View
 
--- Adds what the node `id` reports about a singleton to its entry.
-local function merge_report(entry, id, singleton)
+-- Adds what the node `id` reports about a singleton to its entry. A node that is cut off from the
+-- leader has missed any later change of the holder, so it is believed only about its own work.
+local function merge_report(entry, id, singleton, is_cut_off)
+  local is_credible = not is_cut_off or IS_HOLDING[singleton.state]
   -- Several nodes can name the same holder. The holder's own report then takes precedence.
   local token = singleton.token or 0
   local known_token = entry.token or 0
   local is_from_holder = token == known_token and singleton.holder == id
-  if token > known_token or is_from_holder then
+  if is_credible and (token > known_token or is_from_holder) then
     entry.holder = singleton.holder
     entry.token = singleton.token
     entry.pid = singleton.pid
@@ -78,7 +80,7 @@ local function merge_report(entry, id, singleton)
   if entry.states[id] ~= "running" then
     entry.states[id] = singleton.state
   end
-  if singleton.state == "stopped" then
+  if is_credible and singleton.state == "stopped" then
     entry.is_stopped = true
   end
   entry.moved_by = entry.moved_by or singleton.moved_by
@@ -90,12 +92,17 @@ end
 function View.merge(statuses)
   local by_name = {}
   local entries = mk.array {}
+  local has_leader = false
   for _, status in ipairs(statuses) do
+    has_leader = has_leader or not survey.lacks_leader(status)
+  end
+  for _, status in ipairs(statuses) do
+    local is_cut_off = has_leader and survey.lacks_leader(status)
     for _, app in ipairs(status.apps) do
       for _, singleton in ipairs(app.singletons or {}) do
         local entry = by_name[singleton.name] or { name = singleton.name, states = {} }
         by_name[singleton.name] = entry
-        merge_report(entry, status.id, singleton)
+        merge_report(entry, status.id, singleton, is_cut_off)
       end
     end
   end
@@ -210,7 +217,7 @@ function View:collect(cluster, flags)
         has_stayed_up = entry.has_stayed_up,
         failure = entry.failure,
         stopped_by = stops[entry.name],
-        removed = next(entry.states) == nil,
+        removed = next(entry.states) == nil and not survey.is_waiting_for_apps(cluster),
       }
     end
   end

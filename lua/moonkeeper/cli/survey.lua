@@ -143,8 +143,8 @@ local function has_leader(cluster)
   return cluster.leader ~= nil or not survey.lacks_leader(cluster.contacted)
 end
 
--- Returns true if nodes that run deployed apps have replied, but none of them has started those.
-local function is_waiting_for_apps(cluster)
+--- Returns true if nodes that run deployed apps have replied, but none of them has started those.
+function survey.is_waiting_for_apps(cluster)
   local is_waiting = false
   for _, status in ipairs(cluster.statuses) do
     if status.deployed_apps then
@@ -173,7 +173,7 @@ function survey.is_settling(cluster)
   if not has_leader(cluster) then
     return false
   end
-  return is_waiting_for_apps(cluster) or has_unlisted_singletons(cluster)
+  return survey.is_waiting_for_apps(cluster) or has_unlisted_singletons(cluster)
 end
 
 --- Like collect(), but waits while the cluster is settling. The default deadline is --timeout.
@@ -187,18 +187,26 @@ function survey.collect_settled(deadline_ms)
   return cluster
 end
 
+-- Returns why the state of a node that has replied may be older than the leader's, or nil.
+local function describe_lag(cluster, status)
+  if has_leader(cluster) and survey.lacks_leader(status) then
+    return status.id .. " cannot reach the leader, so its answer may be out of date"
+  elseif has_problem(status, IS_BEHIND) then
+    return status.id .. " does not apply the log, so its answer may be out of date"
+  end
+  return nil
+end
+
 -- Returns why a survey.Node's apps and singletons may be missing or out of date, or nil.
-local function describe_gap(node)
+local function describe_gap(cluster, node)
   if not node.status then
     return node.id .. " is unreachable, so work that only it knows is missing"
   end
   if node.status.deployed_apps and survey.is_starting(node.status) then
-    return node.id .. " has not started the deployed apps yet"
+    local reason = survey.lacks_leader(node.status) and ", because it has no leader" or " yet"
+    return node.id .. " has not started the deployed apps" .. reason
   end
-  if has_problem(node.status, IS_BEHIND) then
-    return node.id .. " does not apply the log, so its answer may be out of date"
-  end
-  return nil
+  return describe_lag(cluster, node.status)
 end
 
 --- Explains why the apps and singletons of a survey may be incomplete. Returns true if they may.
@@ -208,7 +216,7 @@ function survey.note_gaps(cluster)
     cli.note_once "there is no leader, so this answer may be incomplete or out of date"
   end
   for _, node in ipairs(cluster.nodes) do
-    local gap = describe_gap(node)
+    local gap = describe_gap(cluster, node)
     if gap then
       has_gaps = true
       cli.note_once(gap)
@@ -224,15 +232,19 @@ function survey.require_apps(cluster, operation)
   if survey.is_settling(cluster) then
     cli.fail("busy", ("cannot %s: the nodes are still starting their apps"):format(operation), hint)
   end
-  if is_waiting_for_apps(cluster) then
+  if survey.is_waiting_for_apps(cluster) then
     cli.fail("not_leader", ("cannot %s: there is no leader"):format(operation), hint)
   end
 end
 
 --- Returns the result of read(...), which queries the contacted node at the level cli.APPLIED. If
---- that fails, it says so and returns nil.
+--- that fails, it says so and returns nil. It also says if that node is behind the leader.
 ---@param subject string Completes the sentence "cannot read ...".
 function survey.read_state(cluster, subject, read, ...)
+  local lag = describe_lag(cluster, cluster.contacted)
+  if lag then
+    cli.note_once(lag)
+  end
   local result, err
   if cluster.contacted.last_applied == 0 then -- The query would wait for the first entry.
     err = { message = cluster.contacted.id .. " has no state yet" }

@@ -149,6 +149,7 @@ static enum err send_request(struct retry *retry, const struct request *r, struc
     } else if (!*replied || (retry_is_transient(e) && !is_poll_timeout)) {
         advance_endpoint(retry); /* The connection failed, or another node may succeed. */
     }
+    *replied |= e == ERR_BUSY; /* The node cannot verify the token of a new connection. */
     return e;
 }
 
@@ -210,7 +211,8 @@ enum err retry_call(struct retry *retry, const char *method, struct bytes params
     } while (retry_now_us() < deadline_us);
     /* The deadline cut the last attempt short, or that attempt went to one of the members whose
      * absence has cost the quorum. The earlier error says more. */
-    const bool lacks_quorum = e == ERR_UNREACHABLE && node_error == ERR_NOT_LEADER;
+    const bool lacks_quorum =
+        e == ERR_UNREACHABLE && (node_error == ERR_NOT_LEADER || node_error == ERR_BUSY);
     if (lacks_quorum || (e == ERR_TIMEOUT && node_error != ERR_OK)) {
         *errmsg = node_errmsg;
         return node_error;

@@ -409,6 +409,8 @@ class States(unittest.TestCase):
 
     def test_lone_node_after_a_restart(self):
         self.start(election_ms=SHORT_ELECTION_MS)
+        former = self.add_user("fred --backup")
+        self.succeed("users remove fred")
         self.succeed("snapshot save")  # The watermark would take some seconds to get this far.
         for node in self.cluster.nodes:
             node.kill(guardian=True)
@@ -416,6 +418,11 @@ class States(unittest.TestCase):
         self.wait_for_problem("no_quorum")
         self.check_status(3, "no_quorum")
         self.assertIn("shop", self.succeed("apps list"))
+        self.assertNotIn('"removed": true', self.succeed("workers list"))
+        for command in "apps reload", "apps hooks skip shop 5":
+            self.assertEqual(self.run_command(command, "table", timeout=1).stdout, "")
+        result = self.run_command("backup --local NEW_FILE", client=former, timeout=1)
+        self.assertIn("token", result.stderr)
         self.check(NO_LEADER, list_reads() + list_changes("change", "drain n4"))  # It may be new.
         self.check_changes(NO_LEADER)
 
@@ -432,6 +439,26 @@ class States(unittest.TestCase):
         for command in "workers list", "singletons list", "workers stop absent":
             self.assertIn("n3 is unreachable", self.run_command(command).stderr)
         self.assertIn("mailer", self.succeed("workers stop mailer"))
+
+    def test_contacted_node_is_cut_off_from_the_leader(self):
+        self.start(election_ms=SHORT_ELECTION_MS)
+        for port in "dport", "sport":
+            rule = "priority", "5", "ipproto", "tcp", port, str(self.n1.peer), "prohibit"
+            ip("rule", "add", *rule)
+            self.addCleanup(ip, "rule", "delete", *rule)
+        on_n2 = {"MOONKEEPER_DATA_DIR": self.n2.data}
+        self.wait_for_problem("no_quorum")
+        wait_until(
+            lambda: re.search('"node": "n[23]"', self.succeed("workers list mailer", client=on_n2)),
+            TIMEOUT,
+            "the worker to move",
+        )
+        # n1 still names itself as the holder, which must not hide that the worker has stopped.
+        self.succeed("workers stop mailer", client=on_n2)
+        self.assertIn("stopped", self.succeed("workers list mailer", client=on_n2))
+        for command in "status", "workers list", "singletons list", "apps list":
+            result = self.run_command(command, client=self.admin)
+            self.assertIn("n1 cannot reach the leader", result.stderr)
 
     def test_one_member_reachable_only_through_another(self):
         self.start()

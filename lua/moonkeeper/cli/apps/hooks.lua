@@ -115,7 +115,9 @@ local function skip(args, flags)
   if unknown_count == #ids then
     inspect.fail_unknown_app(app, flags)
   end
-  confirm_skip(app, index, flags.hook, changed_ids)
+  if exit_code == 0 or changed_ids[1] then -- Otherwise, the hook may be on a node that has failed.
+    confirm_skip(app, index, flags.hook, changed_ids)
+  end
   if exit_code ~= 0 then
     cli.note "Repeat the command later for the nodes that have not answered."
   end

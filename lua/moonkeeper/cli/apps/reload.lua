@@ -73,9 +73,10 @@ local function reload_node(id, flags, report)
   end
   table.insert(report.nodes, reply)
   report.changed = report.changed or reply.changed
-  if cli.output == "table" then
+  local has_answer = not err or #reply.apps > 0 or #reply.restart > 0
+  if has_answer and cli.output == "table" then
     print_outcomes(id, reply)
-  elseif not flags.all then
+  elseif has_answer and not flags.all then
     cli.print(reply)
   end
   local exit_code
