@@ -195,7 +195,8 @@ static void extend_warning(const struct node *n, struct known_token *known)
 static enum err postpone_verification(struct errmsg *errmsg)
 {
     return err_format(errmsg, ERR_BUSY,
-                      "cannot verify the token yet: the node has no leader or is catching up");
+                      "cannot verify the token yet: the node has no leader or is catching up, "
+                      "and the token may have been revoked");
 }
 
 /* Looks up a user, reloading the cache if necessary. The use of a rotated token raises a warning.
