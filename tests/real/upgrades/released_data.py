@@ -8,9 +8,11 @@ released_data/VERSION.tar.xz is the result of record() with that release, includ
 
 For a release whose data is refused, use --record-refused.
 """
+import ctypes
 import json
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -71,15 +73,30 @@ def add_data(host, number):
         checked(host.moonkeeper(*command))
 
 
+def hash_pair(key, value):
+    """Returns the share of a pair in the state hash, like state_hash_add_pair()."""
+
+    class Hash(ctypes.Structure):
+        _fields_ = ("low", ctypes.c_uint64), ("high", ctypes.c_uint64)
+
+    function = ctypes.CDLL("libxxhash.so.0").XXH3_128bits_withSeed
+    function.argtypes, function.restype = (ctypes.c_char_p, ctypes.c_size_t, ctypes.c_uint64), Hash
+    result = function(key + value, len(key + value), len(key))
+    return result.high << 64 | result.low
+
+
 def replay(binary, host):
     """Returns the state hash that a binary computes from a copy of the host's data directory."""
     copy = pathlib.Path(host.cluster.directory, "replayed")
     shutil.copytree(host.data, copy, ignore=shutil.ignore_patterns("*.sock"))
     checked(host.run([binary, "recover", copy, "--yes"]))
-    with max(copy.glob("snapshot/*.snap")).open("rb") as snapshot:
-        header = snapshot.read(64)
+    snapshot = max(copy.glob("snapshot/*.snap")).read_bytes()
     shutil.rmtree(copy)
-    return header[48:].hex()  # See "Snapshot format" in src/store/README.md.
+    # The recovery has added a record of its jump; see src/node/apply/commit_feed.h.
+    jump = re.search(rb"(\0j)(\x92.{1,5}\xcf.{8})", snapshot, re.S)
+    # See "Snapshot format" in src/store/README.md.
+    total = int.from_bytes(snapshot[48:64], "little") - hash_pair(*jump.groups())
+    return (total % 2**128).to_bytes(16, "little").hex()
 
 
 def fill(hosts):

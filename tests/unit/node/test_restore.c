@@ -237,6 +237,8 @@ static struct started start_node(struct fixture *b)
         s.id = n->id;
         s.last = node_last_pos(n);
         s.term = raft_current_term(n->raft);
+        /* The record of the jump (commit_feed.h) depends on the number of recoveries. */
+        state_delete(n->state, bytes_of("\0j", 2));
         s.hash = state_hash(n->state);
         s.keys = state_count(n->state);
         s.members = *node_members(n);
