@@ -11,7 +11,7 @@ local HIDDEN_FIELDS = { "app", "pid", "token", "term", "task", "hook", "generati
 -- Hides the log index in the ID of an undelivered change, a manual run or a task, because it depends on
 -- unrelated entries.
 local function hide_index(text)
-  text = text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-"):gsub("^now%+%x+$", "now+INDEX")
+  text = text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-"):gsub("Z%+%x+$", "Z+INDEX")
   return (text:gsub("^task %x+ ", "task ID "))
 end
 

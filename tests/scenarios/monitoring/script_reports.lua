@@ -23,8 +23,7 @@ history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_failed_attempts_total{name="j"} 1
 metric cron_last_duration_seconds{name="j"} 2
 problem app/j warning: app "app": job j did not succeed on n1 (failed): exited with code 3. See moonkeeper
-    cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused
-    the failure, run moonkeeper apps rollback app
+    cron history j --prefix own. If a deployment caused the failure, run moonkeeper apps rollback app
 > wait(10) fields(record "j", "counts queued") show(record "j".cursor.next_ms)
 {counts={failed=1} queued=0}
 1700000160000
@@ -34,8 +33,8 @@ history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_failed_attempts_total{name="j"} 2
 metric cron_runs_total{name="j",outcome="failed"} 1
 problem app/j error: app "app": job j did not succeed on n1 (failed): exited with code 3. See moonkeeper cron
-    history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused the
-    failure, run moonkeeper apps rollback app
+    history j --prefix own. To try again, use moonkeeper cron run j --slot 2023-11-14T22:15:00Z --prefix own.
+    If a deployment caused the failure, run moonkeeper apps rollback app
 > c:program("j", { run_ms = 70000 }) wait(110)
 46s run: j j 1
 warn: cron: skipped {attempt=0 job=j slot=2023-11-14T22:17:00Z}
@@ -72,21 +71,23 @@ metric cron_last_success_timestamp_seconds{name="j"} 370
 metric cron_running{name="j"} 0
 metric cron_runs_total{name="j",outcome="ok"} 2
 problem app/j is gone
-> function request() c:propose("mk.jobs", "submit", { queue = "own", kind = "j", slot = "now" }) end
+> run = { queue = "own", kind = "j", slot = "2024-01-01T00:00:00Z" }
+>> function request() c:propose("mk.jobs", "submit", run) end
 >> request() wait(5)
 0s run: j j 1
 info: stopping process because its owner finished {program=j}
-warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM slot=now+INDEX}
+warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM
+    slot=2024-01-01T00:00:00Z+INDEX}
 history: run_failed error job j did not succeed on n1: exceeded the time limit of 3000 ms
 metric cron_failed_attempts_total{name="j"} 4
 metric cron_last_duration_seconds{name="j"} 3
 metric cron_runs_total{name="j",outcome="timeout"} 1
 problem app/j error: app "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000 ms. See
-    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
-    deployment caused the failure, run moonkeeper apps rollback app
+    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --slot
+    2024-01-01T00:00:00Z --prefix own. If a deployment caused the failure, run moonkeeper apps rollback app
 > job.argv = { "missing" } start { prefix = "own", jobs = { job } } request() wait(1)
 warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
-    (c:program("missing", { ... })) job=j slot=now+INDEX}
+    (c:program("missing", { ... })) job=j slot=2024-01-01T00:00:00Z+INDEX}
 history: run_failed error job j did not succeed on n1: not_found: cannot run missing: the scenario has no such
     program (c:program("missing", { ... }))
 metric cron_failed_attempts_total{name="j"} 5
@@ -94,8 +95,8 @@ metric cron_last_duration_seconds{name="j"} 0
 metric cron_runs_total{name="j",outcome="failed"} 2
 problem app/j error: app "app": job j did not succeed on n1 (failed): not_found: cannot run missing: the
     scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j --prefix own.
-    To try again, use moonkeeper cron run j --prefix own. If a deployment caused the failure, run moonkeeper
-    apps rollback app
+    To try again, use moonkeeper cron run j --slot 2024-01-01T00:00:00Z --prefix own. If a deployment caused
+    the failure, run moonkeeper apps rollback app
 > start { prefix = "own", jobs = {} } wait(1) show(record "j".is_removed)
 true
 metric cron_failed_attempts_total{name="j"} is gone
@@ -142,8 +143,8 @@ warn: cron: clock moved backward; resuming from the current time {before=2023-11
 > c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
 warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1}
 problem app/j error: app "app": job j is overdue: no run has succeeded since it was due. See moonkeeper cron
-    history j. To try again, use moonkeeper cron run j. If a deployment caused the failure, run moonkeeper
-    apps rollback app
+    history j. To try again, use moonkeeper cron run j --slot 2023-11-16T22:00:00Z. If a deployment caused the
+    failure, run moonkeeper apps rollback app
 > c:set_wall(nil, 1700000040000 + 2 * 3600000) wait(11)
 6s run: j 2023-11-15T00:00:00Z
 warn: cron: clock moved backward {seconds=165630}
