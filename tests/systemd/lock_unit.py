@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the unit for `moonkeeper lock` of lua/guide/recipes.md, with a program that keeps failing."""
+"""Runs the unit of the lock recipe in lua/guide/recipes.md with a program that keeps failing."""
 import os
 import re
 import sys

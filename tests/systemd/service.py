@@ -518,7 +518,7 @@ class PromotionScripts(HostsTest):
 
 
 class FailingPromotion(HostsTest):
-    """Runs the same example with a script that fails more often than systemd's start limit allows."""
+    """Runs the same example with more failures than systemd's start limit allows."""
 
     host_count = 1
 

@@ -151,7 +151,7 @@ class Apps(RemedyTest):
         """
 
     def end_crash_loop(self, command):
-        """Runs a command of the remedy while the second version of an app keeps killing its node."""
+        """Runs a command of the remedy while an app's second version keeps killing its node."""
         node = self.start(auto_restart=True)
         self.deploy("note 'old'")
         self.deploy(self.define_crash(node) + "mk.task.spawn(crash)")
@@ -248,7 +248,7 @@ class Apps(RemedyTest):
 
 
 class CommitHooks(RemedyTest):
-    """Each app has two hooks with the same problem, and the remedy of one must not affect the other."""
+    """Two hooks have the same problem, and the remedy of one must not affect the other."""
 
     SOURCE = """for _, name in ipairs { "it's first", "second" } do
       mk.on("commit", function(ev)

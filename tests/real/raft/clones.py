@@ -234,7 +234,7 @@ class Rollback(ClusterTest):
         self.assertEqual(self.run_ok(self.victim, "kv", "get", "key"), "precious")
 
     def contradict(self):
-        """Lets the other nodes elect a leader that lacks the write. Returns the node that has it."""
+        """Lets the others elect a leader that lacks the write. Returns the node that has it."""
         survivor = self.leader
         pid = survivor.node_pid()
         os.kill(pid, signal.SIGSTOP)
