@@ -1,42 +1,6 @@
 /* Tests for leases, fencing tokens and queues in the kv state machine. Time advances by 1 ms per
  * entry, plus any amount given to advance_time(). */
-#include "machine_fixture.h"
-
-static int set_up(void **ctx)
-{
-    struct host *h = host_new();
-    install_kv(h); /* entry 1 */
-    *ctx = h;
-    return 0;
-}
-
-static int tear_down(void **ctx)
-{
-    host_free(*ctx);
-    return 0;
-}
-
-static void advance_time(struct host *h, int64_t ms)
-{
-    h->passed_ms += ms;
-}
-
-/* Returns the milliseconds until the state machine's next wakeup, 0 if it is due, or -1 if none is
- * scheduled. */
-static int64_t wake_in_ms(struct host *h)
-{
-    const struct machine_position now = {
-        .index = h->index, .term = h->term, .cluster_time_ms = cluster_time_ms(h)};
-    int64_t in_ms;
-    struct state_hash before = state_hash(h->state);
-    bool wanted = machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
-    assert_string_equal(h->errmsg.text, "");
-    assert_true(state_hash_equal(before, state_hash(h->state)));
-    if (!wanted) {
-        return -1;
-    }
-    return in_ms > 0 ? in_ms : 0;
-}
+#include "kv_fixture.h"
 
 static void lease_expiry_deletes_attached_keys(void **ctx)
 {
@@ -323,22 +287,21 @@ static void lease_group_is_revoked_together(void **ctx)
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(lease_expiry_deletes_attached_keys),
-        TEST(combined_renewal_passes_over_ended_leases),
-        TEST(leases_ignore_leader_and_wall_clock_changes),
-        TEST(overwrite_without_lease_detaches_key),
-        TEST(deleted_keys_do_not_count_toward_lease_limit),
-        TEST(finished_lease_leaves_no_state),
-        TEST(leases_expire_in_deadline_order_in_batches),
-        TEST(keys_per_lease_are_limited),
-        TEST(fence_accepts_only_newest_token),
-        TEST(deleted_fences_release_their_space),
-        TEST(created_keys_are_in_log_order),
-        TEST(bad_leases_are_rejected_with_a_reason),
-        TEST(client_can_choose_lease_id),
-        TEST(lease_group_is_revoked_together),
+        KV_TEST(lease_expiry_deletes_attached_keys),
+        KV_TEST(combined_renewal_passes_over_ended_leases),
+        KV_TEST(leases_ignore_leader_and_wall_clock_changes),
+        KV_TEST(overwrite_without_lease_detaches_key),
+        KV_TEST(deleted_keys_do_not_count_toward_lease_limit),
+        KV_TEST(finished_lease_leaves_no_state),
+        KV_TEST(leases_expire_in_deadline_order_in_batches),
+        KV_TEST(keys_per_lease_are_limited),
+        KV_TEST(fence_accepts_only_newest_token),
+        KV_TEST(deleted_fences_release_their_space),
+        KV_TEST(created_keys_are_in_log_order),
+        KV_TEST(bad_leases_are_rejected_with_a_reason),
+        KV_TEST(client_can_choose_lease_id),
+        KV_TEST(lease_group_is_revoked_together),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
