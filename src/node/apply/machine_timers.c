@@ -21,7 +21,7 @@ enum {
     FAILED_US = 10000000,         /* Retry interval after wake() fails. */
     RECORD_US = 60000000,         /* Idle time before cluster time is persisted. */
     THROTTLE_US = 10000,          /* Minimum pause after a wake-up, plus 1 µs per instruction. */
-    MAINTENANCE_SPEEDUP = 32,     /* Divides the pause per instruction after a maintenance step. */
+    URGENT_SPEEDUP = 32,          /* Divides the pause per instruction; see is_urgent(). */
     CONSECUTIVE_WAKES_MAX = 1000, /* Consecutive wake-ups before a warning. */
 };
 
@@ -121,6 +121,15 @@ static void ensure_throttle(struct machine_timers *t, const char *machine)
     copy_name(machine, throttle->machine);
 }
 
+/* Returns true if other work waits for the state machine's next wake-up, so that a long series of
+ * them is expected and needs a shorter pause. A state machine in maintenance is unavailable until
+ * its last step, and the failover of locks waits for the expirations of kv. */
+static bool is_urgent(const struct node *n, struct bytes machine, enum err outcome)
+{
+    return machines_is_in_maintenance(n->machines, machine) ||
+           (outcome == ERR_OK && bytes_is(machine, "kv"));
+}
+
 /* Starts the pause that follows a wake command. The pause grows with the cost of the command. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
                             const struct errmsg *errmsg)
@@ -131,12 +140,9 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
         return;
     }
     uint64_t now_us = node_now(n);
-    /* Each wake command of a maintenance performs one step, and the state machine is unavailable
-     * until the last, so the pause is shorter. No warning is needed, because status reports
-     * failures. */
-    if (machines_is_in_maintenance(n->machines, command->machine)) {
+    if (is_urgent(n, command->machine, err)) {
         throttle->until_us =
-            now_us + THROTTLE_US + machines_last_cost(n->machines) / MAINTENANCE_SPEEDUP;
+            now_us + THROTTLE_US + machines_last_cost(n->machines) / URGENT_SPEEDUP;
         return;
     }
     const bool is_consecutive = now_us < throttle->until_us + THROTTLE_US;
