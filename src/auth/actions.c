@@ -18,7 +18,7 @@ struct operation {
     struct bytes value;                       /* encoded */
     struct bytes ops, otherwise;              /* encoded branches of a transaction */
     bool is_conditional;                      /* requires an existing version */
-    bool has_lease_or_keep_value;             /* can end with a lease, or keeps the old value */
+    bool expires_or_keeps_value;              /* has lease, ttl_ms or keep_value */
 };
 
 /* Facts that the operations of one kv command have revealed so far. A record is a control
@@ -28,7 +28,7 @@ struct inspection {
     int64_t wall_ms;
     struct admin_action *action;
     bool has_records;
-    bool has_invalid_record;   /* A record is too large, or has a lease or keep_value. */
+    bool has_invalid_record;   /* A record is too large, can expire, or has keep_value. */
     bool is_forced;            /* A record bypasses a host that may still run a service. */
     bool has_unaudited_record; /* Earlier keys push a record's key out of the subject. */
 };
@@ -80,8 +80,9 @@ static struct operation read_operation(struct bytes name, struct bytes args)
             o.otherwise = value;
         } else if (bytes_is(field, "if_version")) {
             o.is_conditional = view_as_u64(value) != 0;
-        } else if (bytes_is(field, "lease") || bytes_is(field, "keep_value")) {
-            o.has_lease_or_keep_value = true;
+        } else if (bytes_is(field, "lease") || bytes_is(field, "ttl_ms") ||
+                   bytes_is(field, "keep_value")) {
+            o.expires_or_keeps_value = true;
         }
     }
     if (bytes_is(o.name, "create") || bytes_is(o.name, "delete_range")) {
@@ -145,7 +146,7 @@ static void inspect_operation(struct inspection *in, const struct operation *o)
     if (writes_record(o)) {
         in->has_records = true;
         in->is_forced |= view_get(o->value, "is_forced").size > 0;
-        in->has_invalid_record |= o->has_lease_or_keep_value || o->value.size > RECORD_BYTES_MAX;
+        in->has_invalid_record |= o->expires_or_keeps_value || o->value.size > RECORD_BYTES_MAX;
     }
     if (bytes_is(o->name, "txn")) {
         inspect_branch(in, o->ops);
@@ -314,10 +315,11 @@ static enum err inspect_kv(const struct user *u, const struct machine_request *q
         return user_require(u, "admin", (struct bytes){0}, errmsg);
     }
     if (in.has_invalid_record) {
-        return err_format(errmsg, ERR_INVALID,
-                          "cannot write a control record with a lease, with keep_value or with "
-                          "more than %d bytes",
-                          RECORD_BYTES_MAX);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "cannot write a control record with a lease or a TTL, with keep_value or with "
+            "more than %d bytes",
+            RECORD_BYTES_MAX);
     }
     if (in.has_unaudited_record) {
         return err_format(errmsg, ERR_INVALID,

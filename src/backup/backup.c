@@ -95,7 +95,7 @@ static enum err visit_pair(void *ctx, struct bytes key, struct bytes value)
     if (!machine_kv_read_record(value, &record)) {
         return ERR_CORRUPT;
     }
-    if (!record.has_lease) {
+    if (!machine_kv_is_temporary(&record)) {
         v->visit(v->ctx, machine_kv_key(key, v->kv_prefix.size, &v->scratch), record.value);
     }
     return ERR_OK;

@@ -393,7 +393,8 @@ static const struct daemon_http_path kv_paths[] = {
              "snapshot with after=NEXT&revision=INDEX"},
     {.path = "/kv/KEY",
      .permission = "any",
-     .help = "GET, PUT or DELETE a key. GET: read, raw=1 (value only). PUT: lease. PUT and DELETE: "
+     .help = "GET, PUT or DELETE a key. GET: read, raw=1 (value only). PUT: lease or ttl_ms. "
+             "PUT and DELETE: "
              "if_version, fence (LOCK:TOKEN or TOKEN), fence_key, idempotency_key, redirect=1 "
              "(redirect to "
              "the leader). The version is also the ETag, for If-Match: \"VERSION\" and "

@@ -310,7 +310,7 @@ static const struct kv_operation {
     {.method = HTTP_PUT,
      .path = "/kv/",
      .name = "set",
-     .args = {"if_version", "lease"},
+     .args = {"if_version", "lease", "ttl_ms"},
      .reply = reply_kv_write},
     {.method = HTTP_DELETE,
      .path = "/kv/",

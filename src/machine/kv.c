@@ -18,7 +18,7 @@
 enum {
     KEY_BYTES_MAX = 1024,
     SUFFIX_BYTES = 16, /* the hexadecimal log index that "create" appends to a prefix */
-    RECORD_FIELDS = 5, /* [version, created, changes, lease or false, value] */
+    RECORD_FIELDS = 5, /* [version, created, changes, lifetime, value] */
     OPERATIONS_MAX = 128,
     /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
@@ -39,6 +39,8 @@ bool machine_kv_is_builtin(struct bytes source)
         "5e333ece3868c9d7faa3e451a45c3edad00a20d31905bfec66405dd53b94d32e",
         /* version 3, releases 0.6 and 0.7 */
         "01d966aa3d0d81aaf97c960efcfa63dac10a1739b78763b9e252c25d9c420cec",
+        /* version 4, releases 0.8 to 0.10 */
+        "a8313132e779111fcc5525b433bf4066ece4bc89a2ec77c17225d08d2032cb8d",
     };
     if (bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"))) {
         return true;
@@ -196,14 +198,36 @@ bool machine_kv_read_record(struct bytes stored, struct kv_record *out)
     out->version = read_u64(&r);
     out->created = read_u64(&r);
     out->changes = read_u64(&r);
-    out->has_lease = reader_peek(&r) != WIRE_BOOL;
-    if (out->has_lease) {
-        out->lease = read_i64(&r);
-    } else {
+    out->lease = 0;
+    out->ttl_ms = 0;
+    const enum wire_type lifetime = reader_peek(&r);
+    if (lifetime == WIRE_BOOL) {
         read_bool(&r);
+    } else if (lifetime == WIRE_ARRAY) {
+        read_array_of(&r, 2);
+        out->ttl_ms = read_u64(&r);
+        read_u64(&r); /* the deadline */
+    } else {
+        out->lease = read_i64(&r);
     }
     out->value = bytes_of(r.at, reader_left(&r));
     return r.err == ERR_OK;
+}
+
+bool machine_kv_is_temporary(const struct kv_record *r)
+{
+    return r->lease != 0 || r->ttl_ms != 0;
+}
+
+/* Writes the field "lease" or "ttl_ms" of a temporary key. */
+static void write_lifetime(const struct kv_record *r, struct buffer *out)
+{
+    if (r->lease != 0) {
+        write_text(out, "lease");
+        write_i64(out, r->lease);
+    } else if (r->ttl_ms != 0) {
+        write_u64_field(out, "ttl_ms", r->ttl_ms);
+    }
 }
 
 /* Zeroes *out if the key does not exist. Returns false only if its record is malformed. */
@@ -250,7 +274,7 @@ static bool mark_changed(struct kv_context *ctx, struct bytes key)
     return true;
 }
 
-/* Writes a record. old is the current record, which must have no lease. Returns false if Lua must
+/* Writes a record. old is the current record, which must not be temporary. Returns false if Lua must
  * handle the value, or if the write might exceed the quota. */
 static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
                 struct bytes value)
@@ -262,7 +286,7 @@ static bool put(struct kv_context *ctx, struct bytes path, const struct kv_recor
     write_u64(record, index);
     write_u64(record, old->version != 0 ? old->created : index);
     write_u64(record, old->changes + 1);
-    write_bool(record, false); /* no lease */
+    write_bool(record, false); /* neither a lease nor a TTL */
     if (!write_value(value, record)) {
         return false;
     }
@@ -291,13 +315,10 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
         write_map(out, 0);
         return;
     }
-    write_map(out, r.has_lease ? 5 : 4);
+    write_map(out, machine_kv_is_temporary(&r) ? 5 : 4);
     write_u64_field(out, "changes", r.changes);
     write_u64_field(out, "created", r.created);
-    if (r.has_lease) {
-        write_text(out, "lease");
-        write_i64(out, r.lease);
-    }
+    write_lifetime(&r, out);
     write_text(out, "value");
     write_raw(out, r.value);
     write_u64_field(out, "version", r.version);
@@ -314,8 +335,9 @@ static bool set(struct kv_context *ctx, const struct arguments *a)
     }
     struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
-    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old) ||
-        !mark_changed(ctx, a->key) || !put(ctx, path, &old, a->value)) {
+    if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
+        !version_matches(a, &old) || !mark_changed(ctx, a->key) ||
+        !put(ctx, path, &old, a->value)) {
         return false;
     }
     write_map(ctx->result, 2);
@@ -354,7 +376,8 @@ static bool delete_key(struct kv_context *ctx, const struct arguments *a)
     }
     struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
-    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old)) {
+    if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
+        !version_matches(a, &old)) {
         return false;
     }
     bool exists = old.version != 0;
@@ -379,20 +402,20 @@ static bool get(struct kv_context *ctx, const struct arguments *a)
     if (is_in_transaction && !is_cheap(found.value)) {
         return false;
     }
+    if (found.ttl_ms != 0) {
+        return false; /* Lua adds remaining_ms. */
+    }
     struct buffer *out = ctx->result;
     if (found.version == 0) {
         write_map(out, 1);
         write_u64_field(out, "index", ctx->call->index);
         return true;
     }
-    write_map(out, found.has_lease ? 6 : 5);
+    write_map(out, machine_kv_is_temporary(&found) ? 6 : 5);
     write_u64_field(out, "changes", found.changes);
     write_u64_field(out, "created", found.created);
     write_u64_field(out, "index", ctx->call->index);
-    if (found.has_lease) {
-        write_text(out, "lease");
-        write_i64(out, found.lease);
-    }
+    write_lifetime(&found, out);
     write_text(out, "value");
     write_raw(out, found.value);
     write_u64_field(out, "version", found.version);
@@ -589,15 +612,12 @@ static bool read_key_in_range(struct kv_context *ctx, const struct range *range,
 void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
                            struct buffer *out)
 {
-    write_map(out, 4u + r->has_lease + !keys_only);
+    write_map(out, 4u + machine_kv_is_temporary(r) + !keys_only);
     write_u64_field(out, "changes", r->changes);
     write_u64_field(out, "created", r->created);
     write_text(out, "key");
     machine_kv_write_key(key, out);
-    if (r->has_lease) {
-        write_text(out, "lease");
-        write_i64(out, r->lease);
-    }
+    write_lifetime(r, out);
     if (!keys_only) {
         write_text(out, "value");
         write_raw(out, r->value);

@@ -2,7 +2,7 @@
  * combined lease renewals.
  *
  * lua/moonkeeper/machines/kv.sm.lua is the reference implementation. The fast path handles only
- * simple successful cases. For anything else (unknown arguments, leased keys, failed conditions),
+ * simple successful cases. For anything else (unknown arguments, expiring keys, failed conditions),
  * it leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
  * test_machine_kv checks that both produce identical results and states.
  *
@@ -46,7 +46,7 @@ void machine_kv_prefix(struct buffer *out);
 void machine_kv_add_key(struct bytes key, struct buffer *path);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
-/* Encodes a stored record in reply format: {value, version, created, changes, lease}. */
+/* Encodes a stored record in reply format: {value, version, created, changes, lease, ttl_ms}. */
 void machine_kv_write_record(struct bytes record, struct buffer *out);
 /* Encodes a key as a string, or as binary if it is not valid UTF-8. */
 void machine_kv_write_key(struct bytes key, struct buffer *out);
@@ -58,12 +58,14 @@ bool machine_kv_has_bound_lease(struct state *state, const char *hash);
 struct kv_record {
     struct bytes value; /* MessagePack, borrowed from the stored record */
     uint64_t version, created, changes;
-    bool has_lease;
-    int64_t lease;
+    int64_t lease;   /* 0 if the key has none */
+    uint64_t ttl_ms; /* 0 if the key has none */
 };
 /* Decodes a stored record in constant time. Returns false if it is malformed. */
 bool machine_kv_read_record(struct bytes stored, struct kv_record *out);
-/* Encodes an item of a listing: {key, value, version, created, changes, lease}. */
+/* Returns true if the key has a lease or a TTL. */
+bool machine_kv_is_temporary(const struct kv_record *r);
+/* Encodes an item of a listing: {key, value, version, created, changes, lease, ttl_ms}. */
 void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
                            struct buffer *out);
 /* Returns the revision of the last "compact" command, or 0. */

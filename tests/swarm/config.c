@@ -25,7 +25,7 @@ static void randomize_raft(struct rng *rng, struct raft_options *raft)
     raft->append_entries_max = (uint32_t)PICK(rng, 1, 16, 256);
     raft->append_bytes_max = (uint32_t)PICK(rng, 1000, 256 << 10);
     /* The limit must be large enough for the source of the kv state machine. */
-    raft->uncommitted_bytes_max = (uint32_t)PICK(rng, 48 << 10, 4 << 20);
+    raft->uncommitted_bytes_max = (uint32_t)PICK(rng, 52 << 10, 4 << 20);
     raft->prevote = rng_chance(rng, 0.75);
     raft->check_quorum = rng_chance(rng, 0.75);
     raft->fast_failover = rng_chance(rng, 0.75);

@@ -27,9 +27,12 @@ end
 
 -- The options of each function, with their Lua types. `true` accepts any type.
 local write_options = extend(options.propose, { if_version = "number", previous = "boolean" })
-local set_options =
-  extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
-local create_options = extend(options.propose, { lease = true, reserve = "boolean" })
+local set_options = extend(
+  write_options,
+  { lease = true, ttl_ms = "number", keep_lease = "boolean", reserve = "boolean" }
+)
+local create_options =
+  extend(options.propose, { lease = true, ttl_ms = "number", reserve = "boolean" })
 local delete_range_options = extend(options.propose, { previous = "boolean", limit = "number" })
 local txn_options =
   extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
@@ -44,6 +47,7 @@ local list_options =
 local is_machine_argument = {
   if_version = true,
   lease = true,
+  ttl_ms = true,
   previous = true,
   keep_lease = true,
   limit = true,

@@ -28,10 +28,6 @@ local function read_record(key, flags)
   return pages[1].items[1] or {}
 end
 
-local function has_lease(record)
-  return (record.lease or 0) ~= 0
-end
-
 local function get(args, flags)
   local record = read_record(args[1], flags)
   if not record.version then
@@ -65,10 +61,10 @@ local function prepare_change(key, flags)
   return { key = key }, { fence = token, fence_key = cli.inherited_fence_key(token) }
 end
 
--- Returns true if the key has this value and no lease, so that setting it would change neither.
+-- Returns true if the key has this value and does not expire, so that a write would change neither.
 local function is_already_set(key, value)
   local record = cli.query("kv", "get", { key = key })
-  if not record.version or has_lease(record) then
+  if not record.version or transfer.is_temporary(record) then
     return false
   end
   if record.value == nil then
@@ -96,11 +92,18 @@ end
 local function set(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
+  change.ttl_ms = flags.ttl and cli.duration("ttl", flags.ttl)
   change.value = read_value(args[2], flags.json)
   -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is still written,
   -- because a write also checks the fence and notifies the watchers.
-  local changed = cli.output ~= "json" or not is_already_set(change.key, change.value)
-  local result = cli.decode(cli.call_machine("propose", "kv", "set", change, options))
+  local changed = cli.output ~= "json"
+    or change.ttl_ms ~= nil
+    or not is_already_set(change.key, change.value)
+  local result, err = cli.request_machine("propose", "kv", "set", change, options)
+  if err and err.message:find "^unknown argument 'ttl_ms'" then -- from a node of release 0.10
+    err.message = "cannot use --ttl until all nodes are upgraded to release 0.11"
+  end
+  result = cli.decode(cli.check(result, err))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
 end
@@ -276,8 +279,8 @@ end
 
 -- ---- restore -------------------------------------------------------------------------------------
 
--- Returns a list of { key, value } from the source that --revision or --backup names. A key with a lease is
--- omitted, because it would outlive its owner.
+-- Returns a list of { key, value } from the source that --revision or --backup names. A key with a
+-- lease or a TTL is omitted, because the copy would never expire.
 local function read_former_items(prefix, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
   local has_one_source = (revision ~= nil) ~= (flags.backup ~= nil)
@@ -289,7 +292,7 @@ local function read_former_items(prefix, flags)
   end
   local items = {}
   each_record({ prefix = prefix, revision = revision }, {}, function(item)
-    if not has_lease(item) then
+    if not transfer.is_temporary(item) then
       items[#items + 1] = item
     end
   end)
@@ -448,6 +451,11 @@ return {
       FENCE_FLAG,
       { "if-version", "N", "write only if KEY has this version; 0 means KEY must not exist" },
       { "json", false, "parse VALUE as JSON" },
+      {
+        "ttl",
+        "DURATION",
+        "delete KEY after this time, such as 30s or 2h; a later write replaces or removes the TTL",
+      },
     },
   },
   {
@@ -510,7 +518,7 @@ return {
     accepts_empty = true,
     summary = "restore deleted keys from the history or a backup",
     about = "Create the keys that start with PREFIX and existed at a revision or in a backup, but are "
-      .. "missing now. Existing keys are not changed, and keys that had a lease are not restored. If the "
+      .. "missing now. Existing keys are not changed, and keys that had a lease or a TTL are not restored. If the "
       .. "command is interrupted, run it again.",
     flags = { REVISION_FLAG, { "backup", "FILE", "read the keys from this backup" }, FORCE_FLAG },
   },
@@ -522,7 +530,7 @@ return {
     accepts_empty = true,
     summary = "print keys and values as a file for kv import",
     about = "Print the keys that start with PREFIX, and their values, as a sorted JSON object. The prefix "
-      .. "'' selects all keys. Leased keys and moonkeeper's own are skipped.\n\n"
+      .. "'' selects all keys. Expiring keys and moonkeeper's own are skipped.\n\n"
       .. 'A string that starts with "mk:" is an escape: "mk:hex:00ff" is binary data, "mk:number:7" is a '
       .. 'numeric key of a table (also nan, inf and -inf as values), and "mk:text:mk:a" is the text "mk:a". '
       .. "The number 1 is an integer, and 1.0 is a float.",
@@ -537,7 +545,7 @@ return {
     summary = "write the keys of a file from kv export",
     about = "Write the keys in FILE whose values differ from the cluster's. If FILE is -, read it from "
       .. "stdin. All of its keys must start with PREFIX, which may be ''. The file and your permissions are "
-      .. "checked first. Leased keys and moonkeeper's own are skipped. For the format, see "
+      .. "checked first. Expiring keys and moonkeeper's own are skipped. For the format, see "
       .. "kv export --help.\n\n"
       .. "The import is atomic if its changes fit one transaction: up to 128 keys and normally 1,600 KiB. "
       .. "Otherwise it says so before it writes, and can be repeated after an interruption. Exits with "

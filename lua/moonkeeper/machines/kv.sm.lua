@@ -1,6 +1,7 @@
 -- The replicated key-value store behind mk.kv, implemented as an ordinary state machine.
 --
---   st.keys[key]          record { version, created, changes, lease or false, value }
+--   st.keys[key]          record { version, created, changes, lifetime, value }
+--   st.expiring[text]     one row per key with a TTL, ordered by deadline; nil when empty
 --   st.leases[id]         { ttl_ms, deadline, keys = count, owner = user name, account, member }
 --   st.groups[member]     lease IDs ordered by group or proof hash, then by account
 --   st.deadlines[text]    lease IDs ordered by deadline
@@ -19,10 +20,12 @@
 -- after a key is deleted and recreated. In comparisons, all three fields are 0 for a missing key,
 -- and the lease ID is 0 for a key without a lease.
 --
+-- `lifetime` is the ID of the key's lease, { ttl_ms, deadline } for a key with a TTL, or false.
+--
 -- Replies include `index`: the command's log index or, for a query, the last applied index.
 --
--- Leases expire in cluster time, which pauses while there is no leader, so an election does not
--- consume their remaining TTL.
+-- Leases and keys expire in cluster time, which pauses while there is no leader, so an election does
+-- not consume their remaining TTL.
 --
 -- This file is the reference implementation. src/machine/kv.c provides a fast path that applies
 -- only to known source texts. After a release, any edit, even to a comment, requires a new
@@ -45,9 +48,10 @@ local TTL_MIN_MS = 100
 local TTL_MAX_MS = 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
 local LEASE_BATCH_MAX = 128 -- leases deleted per command
+local WAKE_KEYS_MAX = 1024 -- keys that expire per command, including those of leases
 local KEEP_MAX = 256 -- leases renewed per command
 local NAME_BYTES_MAX = 256
-local ID_DIGITS <const> = 16 -- length of a lease ID in the key of a row
+local ID_DIGITS <const> = 16 -- length of a lease ID or a deadline in the key of a row
 local PROOF_DIGITS <const> = 64
 local USER_LEASES_DEFAULT = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
@@ -60,10 +64,11 @@ local SPARE_IDS = 3 << 51
 local SPARE_IDS_COUNT = 1 << 44
 
 -- Record field positions. The value comes last so that kv.c never has to parse it.
-local VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const>, VALUE <const> =
+local VERSION <const>, CREATED <const>, CHANGES <const>, LIFETIME <const>, VALUE <const> =
   1, 2, 3, 4, 5
+local TTL <const>, DEADLINE <const> = 1, 2 -- positions in the lifetime of a key with a TTL
 local FIELDS =
-  { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LEASE }
+  { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LIFETIME }
 
 local function reject(message)
   error({ code = "rejected", message = message })
@@ -125,6 +130,71 @@ local function check_limit(limit, default, max)
   return limit
 end
 
+local function check_ttl(ttl_ms)
+  if math_type(ttl_ms) ~= "integer" or ttl_ms < TTL_MIN_MS or ttl_ms > TTL_MAX_MS then
+    reject(format("ttl_ms must be an integer from %d to %d", TTL_MIN_MS, TTL_MAX_MS))
+  end
+end
+
+-- Returns the key and value of the first row at or after `from`, or nil.
+local function first_row(rows, from)
+  local step, state, start = mk.range(rows, from)
+  return step(state, start)
+end
+
+-- ---- keys with a TTL -----------------------------------------------------------------------------
+
+-- Returns a key of st.expiring. The deadline has a fixed width, so that the rows sort by it.
+local function expiring_key(deadline, key)
+  return format("%016x", deadline) .. key
+end
+
+-- Schedules the deletion of a key, and returns the lifetime for its record.
+local function add_deadline(st, key, ttl_ms, meta)
+  check_ttl(ttl_ms)
+  local deadline = meta.cluster_time_ms + ttl_ms
+  if not st.expiring then
+    st.expiring = {}
+  end
+  st.expiring[expiring_key(deadline, key)] = true
+  return { ttl_ms, deadline }
+end
+
+-- Returns the earliest deadline of a key, or nil.
+local function first_deadline(st)
+  local row = st.expiring and first_row(st.expiring, "")
+  return row and tonumber(row:sub(1, ID_DIGITS), 16)
+end
+
+-- Must follow the removal of deadlines. It is too expensive to call for each key of a range.
+local function drop_empty_index(st)
+  if st.expiring and not first_row(st.expiring, "") then
+    st.expiring = nil
+  end
+end
+
+-- Deletes the keys whose deadline has passed, and appends them to `deleted` until that list is full.
+local function expire_keys(st, meta, deleted)
+  local expiring = st.expiring
+  local keys = st.keys
+  local count = #deleted
+  local rows = {}
+  for row in mk.range(expiring, "", expiring_key(meta.cluster_time_ms + 1, "")) do
+    if count >= WAKE_KEYS_MAX then
+      break
+    end
+    local key = row:sub(ID_DIGITS + 1)
+    keys[key] = nil
+    count = count + 1
+    deleted[count] = key
+    rows[#rows + 1] = row
+  end
+  for i = 1, #rows do
+    expiring[rows[i]] = nil
+  end
+  drop_empty_index(st)
+end
+
 -- ---- leases --------------------------------------------------------------------------------------
 
 -- Returns a key of st.deadlines. Numbers in keys have a fixed width, so that they sort by value.
@@ -160,12 +230,6 @@ local function check_lease_id(id)
   if math_type(id) ~= "integer" or id == 0 then
     reject("lease ID must be a nonzero integer")
   end
-end
-
--- Returns the key and value of the first row at or after `from`, or nil.
-local function first_row(rows, from)
-  local step, state, start = mk.range(rows, from)
-  return step(state, start)
 end
 
 -- Returns a key of st.owned. The rows of one account are adjacent.
@@ -322,19 +386,15 @@ local function attach_key(st, id, key, meta)
   return id
 end
 
--- Detaches a key from its lease, if it has one.
+-- Detaches a key from its lease or its deadline, if it has one.
 local function detach_key(st, record, key)
-  local id = record[LEASE]
-  if id then
-    local lease = st.leases[id]
-    st.attached[attached_key(id, key)] = nil
+  local lifetime = record[LIFETIME]
+  if type(lifetime) == "table" then
+    st.expiring[expiring_key(lifetime[DEADLINE], key)] = nil
+  elseif lifetime then
+    local lease = st.leases[lifetime]
+    st.attached[attached_key(lifetime, key)] = nil
     lease.keys = lease.keys - 1
-  end
-end
-
-local function check_ttl(ttl_ms)
-  if math_type(ttl_ms) ~= "integer" or ttl_ms < TTL_MIN_MS or ttl_ms > TTL_MAX_MS then
-    reject(format("ttl_ms must be an integer from %d to %d", TTL_MIN_MS, TTL_MAX_MS))
   end
 end
 
@@ -576,22 +636,31 @@ local function set_lease_limit(st, args, meta)
   return reply
 end
 
--- Deletes expired and revoked leases. The leader proposes this command when wake() is due.
+-- Deletes expired and revoked leases, and then expired keys. The leader proposes this command when
+-- wake() is due.
 local function on_wake(st, _, meta)
   local deleted = mk.array({})
   if expire_leases(st, meta, deleted) == 0 and st.revoked then
     delete_revoked(st, meta, deleted)
   end
+  -- Keys get only the rest of the batch, so that their backlog cannot delay the failover of a lock.
+  if st.expiring then
+    expire_keys(st, meta, deleted)
+  end
   return { index = meta.index, deleted = deleted }
 end
 
--- Returns the time in milliseconds until a lease must be deleted, or nil.
+-- Returns the time in milliseconds until a lease or a key must be deleted, or nil.
 local function wake(st, meta)
   if st.revoked then
     return 0
   end
   local _, id = first_row(st.deadlines, "")
-  return id and st.leases[id].deadline - meta.cluster_time_ms
+  local deadline = first_deadline(st)
+  if id then
+    deadline = math.min(st.leases[id].deadline, deadline or math.maxinteger)
+  end
+  return deadline and deadline - meta.cluster_time_ms
 end
 
 -- { id =, keys = true }: returns a lease and its key count, plus the keys if requested. For an
@@ -709,15 +778,24 @@ end
 
 -- Converts a record to its reply format. The value is copied because later operations may modify
 -- it.
-local function item_of(record, key)
-  return {
+local function item_of(record, key, omits_value)
+  local lease = record[LIFETIME] or nil
+  local ttl_ms
+  if lease and type(lease) == "table" then
+    lease, ttl_ms = nil, lease[TTL]
+  end
+  local item = {
     key = key,
-    value = mk.copy(record[VALUE]),
     version = record[VERSION],
     created = record[CREATED],
     changes = record[CHANGES],
-    lease = record[LEASE] or nil,
+    lease = lease,
+    ttl_ms = ttl_ms,
   }
+  if not omits_value then
+    item.value = mk.copy(record[VALUE])
+  end
+  return item
 end
 
 local function item_or_null(record)
@@ -735,10 +813,29 @@ local function mark_changed(changed, key)
   end
 end
 
--- Writes a key and moves it to args.lease. `old` is its current record, or nil.
+-- Gives a key the lease or the deadline that a write asks for, and returns its new lifetime.
+local function change_lifetime(st, key, old, args, meta)
+  local lease = args.lease
+  local ttl_ms = args.ttl_ms
+  if ttl_ms ~= nil and (lease ~= nil or args.keep_lease) then
+    reject("ttl_ms cannot be combined with lease or keep_lease")
+  elseif args.keep_lease then
+    return mk.copy(old[LIFETIME])
+  end
+  local lifetime = old and old[LIFETIME]
+  if lifetime and lifetime ~= lease then
+    detach_key(st, old, key)
+    drop_empty_index(st)
+  end
+  if ttl_ms ~= nil then
+    return add_deadline(st, key, ttl_ms, meta)
+  end
+  return lease ~= nil and attach_key(st, lease, key, meta)
+end
+
+-- Writes a key. `old` is its current record, or nil.
 local function put_key(st, key, old, args, meta, changed)
   local value = args.value
-  local lease = args.lease
   local index = meta.index
   if value == nil then
     reject("value is missing; use delete to remove a key")
@@ -747,37 +844,30 @@ local function put_key(st, key, old, args, meta, changed)
     check_fence(st, args.fence, meta)
   end
   mark_changed(changed, key)
-  if old and old[LEASE] ~= lease then
-    detach_key(st, old, key)
-  end
-  if lease ~= nil then
-    attach_key(st, lease, key, meta)
-  end
+  local lifetime = change_lifetime(st, key, old, args, meta)
   if old then
-    st.keys[key] = { index, old[CREATED], old[CHANGES] + 1, lease or false, value }
+    st.keys[key] = { index, old[CREATED], old[CHANGES] + 1, lifetime, value }
   else
-    st.keys[key] = { index, index, 1, lease or false, value }
+    st.keys[key] = { index, index, 1, lifetime, value }
   end
 end
 
--- Implements keep_value and keep_lease by copying the existing field into args.
-local function keep_field(old, args, field, name)
-  if get_flag(args, "keep_" .. name) then
-    if args[name] ~= nil then
-      reject(format("%s and keep_%s are mutually exclusive", name, name))
-    end
-    if not old then
-      local message = format("cannot keep the %s: key not found", name)
-      error({ code = "not_found", message = message, key = args.key })
-    end
-    args[name] = old[field]
+-- Validates the argument keep_value or keep_lease, and returns it. `name` is "value" or "lease".
+local function check_keep(old, args, name)
+  local keeps = get_flag(args, "keep_" .. name)
+  if keeps and args[name] ~= nil then
+    reject(format("%s and keep_%s are mutually exclusive", name, name))
+  elseif keeps and not old then
+    local message = format("cannot keep the %s: key not found", name)
+    error({ code = "not_found", message = message, key = args.key })
   end
+  return keeps
 end
 
 -- { key =, value =, ... }: sets a key. The reply includes the old record if `previous` is true, and
 -- the value if `keep_value` is true.
 local function set(st, args, meta, changed)
-  only(args, "key value if_version lease fence keep_value keep_lease previous reserve")
+  only(args, "key value if_version lease ttl_ms fence keep_value keep_lease previous reserve")
   select_quota(args, meta)
   local key = args.key
   check_key(key)
@@ -789,13 +879,14 @@ local function set(st, args, meta, changed)
     reply.previous = item_or_null(old)
   end
   if args.keep_value ~= nil then
-    keep_field(old, args, VALUE, "value")
+    if check_keep(old, args, "value") then
+      args.value = old[VALUE]
+    end
     reply.value = mk.copy(args.value)
   end
   if args.keep_lease ~= nil then
-    keep_field(old, args, LEASE, "lease")
-    -- A record stores the absence of a lease as false.
-    args.lease = args.lease or nil
+    check_keep(old, args, "lease")
+    args.lease = args.lease or nil -- As in version 4, false then stands for no lease.
   end
   put_key(st, key, old, args, meta, changed)
   return reply
@@ -812,10 +903,10 @@ local function is_reserve_ticket(st, args, meta)
     and #args.value <= NAME_BYTES_MAX
 end
 
--- { prefix =, value =, lease =, fence = }: creates a sequential key, for example for a queue. The
+-- { prefix =, value =, ... }: creates a sequential key, for example for a queue. The
 -- key is the prefix followed by the log index as 16 hexadecimal digits.
 local function create(st, args, meta, changed)
-  only(args, "prefix value lease fence reserve")
+  only(args, "prefix value lease ttl_ms fence reserve")
   select_quota(args, meta)
   if type(args.prefix) ~= "string" then
     reject("prefix must be a string, not a " .. type(args.prefix))
@@ -855,6 +946,7 @@ local function delete(st, args, meta, changed)
   end
   if old then
     remove_key(st, key, old, changed)
+    drop_empty_index(st)
   end
   return reply
 end
@@ -866,6 +958,9 @@ local function get(st, args, meta)
   check_key(key)
   local record = st.keys[key]
   local reply = record and item_of(record) or {}
+  if reply.ttl_ms then
+    reply.remaining_ms = math.max(0, record[LIFETIME][DEADLINE] - meta.cluster_time_ms)
+  end
   reply.index = meta.index
   return reply
 end
@@ -943,15 +1038,7 @@ local function list(st, args, meta)
       return { items = items, next = items[listed].key, index = meta.index }
     end
     listed = listed + 1
-    items[listed] = keys_only
-        and {
-          key = key,
-          version = record[VERSION],
-          created = record[CREATED],
-          changes = record[CHANGES],
-          lease = record[LEASE] or nil,
-        }
-      or item_of(record, key)
+    items[listed] = item_of(record, key, keys_only)
   end
   return { items = items, index = meta.index }
 end
@@ -990,6 +1077,7 @@ local function delete_range(st, args, meta, changed)
   for i = 1, found do
     remove_key(st, deleted[i], st.keys[deleted[i]], changed)
   end
+  drop_empty_index(st)
   return { deleted = deleted, previous = previous, more = more, index = meta.index }
 end
 
@@ -1106,8 +1194,14 @@ local function compare_record(record, field, relation, expected)
   if not record then
     return field ~= VALUE and relation(0, expected)
   end
-  -- A key without a lease compares as the lease ID 0.
-  return relation(record[field] or field == LEASE and 0, expected)
+  return relation(record[field], expected)
+end
+
+-- Applies a relation to the lease ID in a lifetime. A key without a lease compares as the ID 0.
+local function on_lease_id(relation)
+  return function(lifetime, expected)
+    return relation(type(lifetime) == "number" and lifetime or 0, expected)
+  end
 end
 
 -- Evaluates a comparison such as { op = ">", key = "a", changes = 7 }. A range comparison must be
@@ -1115,6 +1209,9 @@ end
 local function compare(st, comparison)
   local field, expected = parse_comparison(comparison)
   local relation = RELATIONS[comparison.op or "="]
+  if field == LIFETIME then
+    relation = on_lease_id(relation)
+  end
   if comparison.key ~= nil then
     if comparison.prefix ~= nil or comparison.from ~= nil or comparison.to ~= nil then
       reject("a comparison takes either a key or a range, not both")
@@ -1293,7 +1390,7 @@ end
 
 return {
   name = "kv",
-  version = 4,
+  version = 5,
   init = init,
   apply = {
     set = set,

@@ -413,6 +413,8 @@ function mk.raft.snapshot(ms) end
 ---@field changes integer Number of writes, including the one that created the key.
 ---@field index integer? Log index at which `mk.kv.get` read the record.
 ---@field lease integer? ID of the attached lease.
+---@field ttl_ms integer? TTL that the key was given.
+---@field remaining_ms integer? Time until the key expires. Only `mk.kv.get` without `revision` sets it.
 
 ---@class mk.KvItem: mk.KvRecord
 ---@field key string Full key.
@@ -431,10 +433,12 @@ function mk.raft.snapshot(ms) end
 
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
----@field keep_lease boolean? Retain the key's current lease.
+---@field ttl_ms integer? Time after which the key [expires](#keys-that-expire).
+---@field keep_lease boolean? Retain the key's current lease or deadline.
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
+---@field ttl_ms integer? Time after which the key [expires](#keys-that-expire).
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
 
@@ -473,6 +477,7 @@ function mk.raft.snapshot(ms) end
 ---@field created integer? Log index at which the key was created ("set").
 ---@field changes integer? Number of writes to the key ("set").
 ---@field lease integer? ID of the attached lease ("set").
+---@field ttl_ms integer? TTL of the key ("set").
 ---@field previous mk.KvRecord? Record before the change.
 ---@field index integer Log index of the change. For "synced", the last index covered. A watch cannot resume from the index of a "gap" or of a listed key.
 ---@field last boolean? Whether this is the last event for this log index. Absent for listed keys.
@@ -509,6 +514,7 @@ function Watch:close() end
 ---@field created integer? Log index at which the key was created ("set").
 ---@field changes integer? Number of writes to the key ("set").
 ---@field lease integer? ID of the attached lease ("set").
+---@field ttl_ms integer? TTL of the key ("set").
 ---@field err mk.Error? Set instead of `value` if decoding would use over a quarter of the script's memory.
 ---@field count integer? Number of dropped changes ("gap").
 

@@ -9,7 +9,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
-from cluster import TIMEOUT, Cluster  # noqa: E402
+from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 GUIDE = pathlib.Path(__file__).resolve().parents[3] / "conf/guide/recovery.md"
@@ -90,6 +90,7 @@ class Deletions(unittest.TestCase):
             f"propose kv set '{json.dumps({'key': 'app/leased', 'value': 1, 'lease': lease})}'"
         )
         for command in (
+            "kv set app/expiring 1 --ttl 10m",
             "kv set app/changed old",
             "kv set other 1",
             f"backup {backup}",
@@ -111,6 +112,22 @@ class Deletions(unittest.TestCase):
             self.cli("kv set app/changed new")
             self.assertEqual(self.cli(restore), "5 restored, 1 already existed\n")
             self.assertEqual(self.values(), expected)
+
+    def test_key_with_a_ttl_expires(self):
+        node = self.cluster.nodes[0]
+        self.assertIn('"changed":true', self.cli("kv set a 1 --ttl 1h -o json").replace(" ", ""))
+        record = json.loads(self.cli("kv get a -o json"))
+        self.assertEqual(record["ttl_ms"], 3600000)
+        self.assertLessEqual(record["remaining_ms"], 3600000)
+        self.assertTrue(json.loads(self.cli("kv set a 1 -o json"))["changed"])
+        self.assertNotIn("ttl_ms", self.cli("kv get a -o json"))
+        self.assertIn("--ttl", self.cli("kv set a 1 --ttl soon", USAGE))
+        self.assertIn("100", self.cli("kv set a 1 --ttl 0", 1))
+        self.assertIn("TTL", self.cli("kv set mk.control/node/n1/drain 1 --ttl 1h", 1))
+        self.cli("kv set b 1 --ttl 100ms")
+        node.http_request("PUT", "/kv/c?ttl_ms=100", b"1")
+        wait_until(lambda: self.values() == {"a": "1"}, TIMEOUT, "the keys to expire")
+        self.assertIn("delete", self.cli("kv history c"))
 
     def test_damaged_backup_restores_nothing(self):
         backup = pathlib.Path(self.cluster.directory, "backup")

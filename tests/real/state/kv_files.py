@@ -241,12 +241,13 @@ class Files(KvTest):
         self.store({**own, **ordinary})
         lease = self.propose("lease_grant", ttl_ms=600000)["id"]
         self.propose("set", key="leased", value=1, lease=lease)
-        skipped = {**own, "leased": 1}
+        self.propose("set", key="timed", value=1, ttl_ms=600000)
+        skipped = {**own, "leased": 1, "timed": 1}
         done = self.cli("kv export ''")
         self.assertEqual(json.loads(done.stdout), ordinary)
-        self.assertRegex(done.stderr, "skipped 6 keys .*: cron/a, leased, lock/a/1, ")
+        self.assertRegex(done.stderr, "skipped 7 keys .*: cron/a, leased, lock/a/1, ")
         done = self.load(dict.fromkeys([*skipped, "cron/new"], 2), "'' --force")
-        self.assertIn("skipped 7 keys", done.stderr)
+        self.assertIn("skipped 8 keys", done.stderr)
         self.load({}, "'' --prune --force")
         self.assertEqual(self.values(), skipped)
 

@@ -501,6 +501,10 @@ class KvRules(MixedCluster, unittest.TestCase):
         ops = [{"op": "set", "key": "a/0", "value": 1}]
         return self.propose(host, "txn", {"compare": compare, "ops": ops})
 
+    def find_excessive_count(self):
+        """Returns the least number of comparisons that exceeds the limit of a transaction."""
+        return bisect.bisect(range(512), False, key=lambda n: bool(self.transact(self.n1, n)))
+
     def check_agreement(self, excessive):
         for host in self.hosts.nodes:
             self.assertIsNone(self.transact(host, excessive - 1))
@@ -527,17 +531,28 @@ class KvRules(MixedCluster, unittest.TestCase):
         ops = [{"op": "set", "key": f"a/{i}", "value": 1} for i in range(50)]
         self.assertIsNone(self.propose(self.n1, "txn", {"ops": ops}))
         self.assertIsNone(self.propose(self.n1, "lease_grant", {"id": 7, "ttl_ms": 600000}))
-        excessive = bisect.bisect(range(512), False, key=lambda n: bool(self.transact(self.n1, n)))
+        excessive = self.find_excessive_count()
         released_version = self.kv_version()
         for host in self.pair:
             self.install(host, BINARY)
             self.lead(host)
             self.check_agreement(excessive)
             self.assertEqual(self.kv_version(), released_version)
+        expiring = {"key": "a/ban", "value": 1, "ttl_ms": 100}
+        for command, args in ("set", expiring), ("txn", {"ops": [{"op": "set", **expiring}]}):
+            self.assertIn("until all nodes are upgraded", self.propose(self.n1, command, args))
+        refusal = self.run_cli("kv", "set", "a/ban", "1", "--ttl", "1s", on=self.n3).stderr
+        self.assertIn("until all nodes are upgraded", refusal)
+
         self.install(self.n3, BINARY)
-        wait_until(lambda: self.kv_version() >= 4, TIMEOUT, "the upgrade of kv")
-        self.check_agreement(excessive)
-        self.assertIsNone(self.propose(self.n1, "lease_keep", {"ids": [7]}))
+        wait_until(lambda: self.kv_version() >= 5, TIMEOUT, "the upgrade of kv")
+        # The new version may be cheaper, but must accept every transaction that the old one did.
+        self.assertGreaterEqual(self.find_excessive_count(), excessive)
+        self.check_agreement(self.find_excessive_count())
+        self.assertIsNone(self.propose(self.n1, "set", expiring))
+        wait_until(
+            lambda: self.run_cli("kv", "get", "a/ban").returncode == 1, TIMEOUT, "the expiry"
+        )
 
 
 if __name__ == "__main__":

@@ -188,7 +188,7 @@ raises test:1: key must be a string, got number
 raises test:1: key must be a string, got number
 > mk.kv.set("a", 1, { version = 1 })
 raises test:1: unknown option 'version'; expected one of batchable, fence, forward, idempotency_key,
-    if_version, keep_lease, lease, previous, reserve, timeout_ms
+    if_version, keep_lease, lease, previous, reserve, timeout_ms, ttl_ms
 > mk.kv.delete(7)
 raises test:1: key must be a string, got number
 > mk.kv.delete("a", { lease = 1 })
@@ -198,7 +198,7 @@ raises test:1: unknown option 'lease'; expected one of batchable, fence, forward
 raises test:1: prefix must be a string, got number
 > mk.kv.create("a", 1, { if_version = 0 })
 raises test:1: unknown option 'if_version'; expected one of batchable, fence, forward, idempotency_key, lease,
-    reserve, timeout_ms
+    reserve, timeout_ms, ttl_ms
 > mk.kv.protect(7)
 raises test:1: key must be a string, got number
 > mk.kv.protect("a/", { typo = 1 })

@@ -51,8 +51,8 @@ rejected: if_version must be a non-negative integer (0 for a missing key)
 > set { key = "a", value = 1, if_version = 0.5 }
 rejected: if_version must be a non-negative integer (0 for a missing key)
 > set { key = "a", value = 1, typo = 1 }
-rejected: unknown argument 'typo'; expected: key value if_version lease fence keep_value keep_lease previous
-    reserve
+rejected: unknown argument 'typo'; expected: key value if_version lease ttl_ms fence keep_value keep_lease
+    previous reserve
 > set { key = "", value = 1 }
 rejected: key must have 1 to 1024 bytes, not 0
 > create { prefix = 7, value = 1 }
@@ -60,7 +60,7 @@ rejected: prefix must be a string, not a number
 > create { prefix = ("a"):rep(1009), value = 1 }
 rejected: key must have 1 to 1024 bytes, not 1025
 > create { prefix = "a", value = 1, typo = 1 }
-rejected: unknown argument 'typo'; expected: prefix value lease fence reserve
+rejected: unknown argument 'typo'; expected: prefix value lease ttl_ms fence reserve
 > query get { key = 7 }
 rejected: key must be a string, not a number
 > query get { key = "a", typo = 1 }

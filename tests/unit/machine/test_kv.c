@@ -76,7 +76,7 @@ static void unknown_argument_is_rejected(void **ctx)
     assert_rejected(h, "kv", "set", "{key='a', value=1, if_versoin=7}", ERR_REJECTED,
                     "unknown argument 'if_versoin'; did you mean 'if_version'?");
     assert_rejected(h, "kv", "set", "{key='a', value=1, zz=1, colour=1}", ERR_REJECTED,
-                    "unknown argument 'colour'; expected: key value if_version lease fence "
+                    "unknown argument 'colour'; expected: key value if_version lease ttl_ms fence "
                     "keep_value keep_lease previous");
     assert_rejected(h, "kv", "set", "{'a', 1}", ERR_REJECTED, "unknown argument '1'");
     assert_rejected(h, "kv", "set", "'a'", ERR_REJECTED, "arguments must be a table, got string");

@@ -142,6 +142,8 @@ static void generate_field(struct rng *rng, uint64_t index, const char *name, st
         generate_version(rng, index, out);
     } else if (strcmp(name, "lease") == 0) {
         write_u64(out, 2 + rng_range(rng, 0, 3));
+    } else if (strcmp(name, "ttl_ms") == 0) {
+        write_u64(out, rng_range(rng, 90, 2000));
     } else if (strcmp(name, "value") == 0) {
         generate_value(rng, out, 0);
     } else {
@@ -153,9 +155,10 @@ static void generate_field(struct rng *rng, uint64_t index, const char *name, st
 static void generate_arguments(struct rng *rng, uint64_t index, const char *name, const char *op,
                                struct buffer *out)
 {
-    static const struct field_spec all[] = {
-        {"key", 98},     {"value", 98},     {"prefix", 98},    {"if_version", 8}, {"lease", 4},
-        {"previous", 4}, {"keep_value", 2}, {"keep_lease", 2}, {"reserve", 4},    {"other", 1}};
+    static const struct field_spec all[] = {{"key", 98},       {"value", 98},     {"prefix", 98},
+                                            {"if_version", 8}, {"lease", 4},      {"previous", 4},
+                                            {"keep_value", 2}, {"keep_lease", 2}, {"reserve", 4},
+                                            {"ttl_ms", 6},     {"other", 1}};
     const char *fields[16];
     uint32_t count = 0;
     bool is_create = strcmp(name, "create") == 0;

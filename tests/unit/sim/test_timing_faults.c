@@ -51,7 +51,7 @@ static void slow_follower_does_not_grow_leader_memory(void **state)
         o.cache_bytes_max = 4 << 10;
         o.raft.window_bytes = 4 << 10;
         o.raft.append_bytes_max = 4 << 10;
-        o.raft.uncommitted_bytes_max = 48 << 10; /* must fit the kv source */
+        o.raft.uncommitted_bytes_max = 52 << 10; /* must fit the kv source */
         o.clients.pause = (struct sim_span){.min_us = 100, .max_us = 2 * MS};
         o.clients.clients = 20;
         o.clients.gets = 0;

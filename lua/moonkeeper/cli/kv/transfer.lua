@@ -55,8 +55,9 @@ local function is_own_key(key, own_prefixes)
   return cli.overlaps_reserved_keys(key .. "\0")
 end
 
-local function is_leased(record)
-  return record ~= nil and (record.lease or 0) ~= 0
+--- Returns true if a record, which may be nil, has a lease or a TTL.
+function transfer.is_temporary(record)
+  return record ~= nil and ((record.lease or 0) ~= 0 or record.ttl_ms ~= nil)
 end
 
 -- A user's key can have a reserved prefix by accident, so the first keys are named.
@@ -70,7 +71,7 @@ local function note_skipped(keys)
     shown[i] = cli.escape(keys[i])
   end
   cli.note(
-    ("skipped %s with a lease or with a prefix of moonkeeper's: %s%s"):format(
+    ("skipped %s with a lease, a TTL or a prefix of moonkeeper's: %s%s"):format(
       cli.plural(#keys, "key"),
       table.concat(shown, ", "),
       #keys > #shown and ", ..." or ""
@@ -84,7 +85,7 @@ function transfer.export(args, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
   local own_prefixes = fetch_own_prefixes()
   for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
-    if is_own_key(record.key, own_prefixes) or is_leased(record) then
+    if is_own_key(record.key, own_prefixes) or transfer.is_temporary(record) then
       table.insert(skipped, record.key)
     else
       values[record.key] = record.value
@@ -152,13 +153,13 @@ local function compare(values, prefix, prunes)
     local key = record.key
     records[key] = record
     local is_pruned = prunes and values[key] == nil
-    if is_pruned and not is_own_key(key, own_prefixes) and not is_leased(record) then
+    if is_pruned and not is_own_key(key, own_prefixes) and not transfer.is_temporary(record) then
       changes[#changes + 1] = new_change("delete", key, nil, record)
     end
   end
   for key, value in pairs(values) do
     local record = records[key]
-    if is_own_key(key, own_prefixes) or is_leased(record) then
+    if is_own_key(key, own_prefixes) or transfer.is_temporary(record) then
       table.insert(others.skipped, key)
     elseif record and cli.to_msgpack(record.value) == cli.to_msgpack(value) then
       others.unchanged = others.unchanged + 1

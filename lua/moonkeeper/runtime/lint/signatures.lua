@@ -83,7 +83,7 @@ return {
     timeout_ms = true, revision = true } }, is_async = true },
   ["mk.kv.set"] = { options = { [3] = { timeout_ms = true, forward = true, fence = true,
     batchable = true, idempotency_key = true, if_version = true, previous = true, lease = true,
-    keep_lease = true, reserve = true } }, is_async = true },
+    ttl_ms = true, keep_lease = true, reserve = true } }, is_async = true },
   ["mk.kv.delete"] = { options = { [2] = { timeout_ms = true, forward = true, fence = true,
     batchable = true, idempotency_key = true, if_version = true, previous = true } },
     is_async = true },
@@ -95,7 +95,8 @@ return {
   ["mk.kv.count"] = { options = { [2] = { read = { "linearizable", "lease", "local" },
     timeout_ms = true, revision = true } }, is_async = true },
   ["mk.kv.create"] = { options = { [3] = { timeout_ms = true, forward = true, fence = true,
-    batchable = true, idempotency_key = true, reserve = true, lease = true } }, is_async = true },
+    batchable = true, idempotency_key = true, ttl_ms = true, reserve = true, lease = true } },
+    is_async = true },
   ["mk.kv.protect"] = { options = { [2] = { timeout_ms = true, forward = true, fence = true,
     batchable = true, idempotency_key = true } }, is_async = true },
   ["mk.kv.watch"] = { options = { [2] = { initial = true, from_index = true } }, result = {
