@@ -59,6 +59,7 @@
     X(COMMITS_DELIVERED, "commits delivered to hooks")                                                       \
     X(GAPS_DELIVERED, "gaps reported to hooks")                                                             \
     X(CHANGES_DELIVERED, "changes delivered to a subscription")                                    \
+    X(KEYS_EXPIRED, "keys that expired") \
     X(SUBSCRIPTION_GAPS, "gaps reported to a subscription")                                        \
     X(SINGLETON_HOLDERS, "singleton holders")                                                      \
     X(VERSIONS_ACCEPTED, "deployed versions accepted")                                             \

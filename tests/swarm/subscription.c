@@ -60,10 +60,9 @@ static void check_acknowledgment(struct swarm_subscription *s, uint32_t host, ui
     s->acknowledged = sequence > s->acknowledged ? sequence : s->acknowledged;
 }
 
-void swarm_subscription_on_applied(void *ctx, uint32_t host, struct raft_pos pos,
+void swarm_subscription_on_applied(struct swarm_subscription *s, uint32_t host, struct raft_pos pos,
                                    const struct entry *entry, enum err outcome, bool duplicate)
 {
-    struct swarm_subscription *s = ctx;
     if (pos.index <= s->applied) {
         return;
     }

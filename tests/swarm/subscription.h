@@ -21,8 +21,8 @@ struct swarm_subscription {
     uint64_t gaps;
 };
 
-/* Implements cluster_options.applied. */
-void swarm_subscription_on_applied(void *ctx, uint32_t host, struct raft_pos pos,
+/* Must be called like cluster_options.applied. */
+void swarm_subscription_on_applied(struct swarm_subscription *s, uint32_t host, struct raft_pos pos,
                                    const struct entry *entry, enum err outcome, bool duplicate);
 /* Checks that the leader's backlog accounts for every unacknowledged change. Also sets the
  * coverage counters (knobs.h). */

@@ -5,10 +5,11 @@
 #include "swarm/config.h"
 #include "swarm/deployments.h"
 #include "swarm/event_history.h"
+#include "swarm/expiry.h"
 #include "swarm/script.h"
 #include "swarm/subscription.h"
 
-enum { MS = 1000 };
+enum { MS = 1000, RECOVERY_STEP_US = 10 * MS };
 
 /* ---- recovery phase -------------------------------------------------------------------------- */
 
@@ -38,7 +39,7 @@ static bool must_recover(struct cluster *c, uint32_t host)
     return !corrupted && (cluster_leader(c) == CLUSTER_NO_HOST || cluster_is_member(c, host));
 }
 
-/* Advances the simulation by 10 ms, restarting nodes that exited after the faults were cleared. */
+/* Advances the simulation by a step, restarting nodes that exited after the faults were cleared. */
 static bool advance_recovery(struct cluster *c)
 {
     for (uint32_t i = 0; i < cluster_nodes(c); i++) {
@@ -46,7 +47,7 @@ static bool advance_recovery(struct cluster *c)
             sim_process_boot(cluster_host(c, i));
         }
     }
-    return cluster_run(c, 10 * MS);
+    return cluster_run(c, RECOVERY_STEP_US);
 }
 
 static bool await_commit(struct cluster *c, uint64_t timeout_us)
@@ -152,6 +153,25 @@ static void check_deployments(struct cluster *c, struct swarm_deployments *deplo
     knobs[SWARM_DEPLOYMENTS] = deployments->enabled;
     knobs[SWARM_VERSIONS_ACCEPTED] = deployments->accepted;
     knobs[SWARM_VERSIONS_FAILED] = deployments->failed;
+}
+
+/* Checks that the remaining keys expire in time, even if no other command arrives. */
+static void check_expiry(struct cluster *c, const struct swarm_expiry *expiry, uint64_t delay_us,
+                         uint64_t *knobs)
+{
+    uint64_t overdue_us = 0;
+    while (safety_violation(cluster_safety(c)) == NULL &&
+           swarm_expiry_next_deadline_ms(expiry) != INT64_MAX && advance_recovery(c)) {
+        const uint32_t leader = cluster_leader(c);
+        const bool is_early = leader != CLUSTER_NO_HOST &&
+                              node_cluster_time_ms(sim_process_node(cluster_host(c, leader))) <
+                                  swarm_expiry_next_deadline_ms(expiry);
+        overdue_us = is_early ? 0 : overdue_us + RECOVERY_STEP_US;
+        if (overdue_us > delay_us) {
+            safety_fail(cluster_safety(c), 0, "keys expire at their deadline", "a key is overdue");
+        }
+    }
+    knobs[SWARM_KEYS_EXPIRED] = expiry->expired;
 }
 
 static bool have_local_hooks_seen_election(struct cluster *c)
@@ -354,11 +374,25 @@ void swarm_finish(const struct swarm_options *options, struct cluster *c,
     cluster_free(c);
 }
 
-static void prepare(struct swarm_config *d, const struct swarm_options *options,
-                    struct faults *faults, struct swarm_subscription *subscription)
+/* The checkers that follow the log. */
+struct observers {
+    struct swarm_subscription subscription;
+    struct swarm_expiry expiry;
+};
+
+static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
+                       enum err outcome, bool duplicate)
 {
-    d->cluster.applied = swarm_subscription_on_applied;
-    d->cluster.observer_ctx = subscription;
+    struct observers *o = ctx;
+    swarm_subscription_on_applied(&o->subscription, host, pos, entry, outcome, duplicate);
+    swarm_expiry_on_applied(&o->expiry, host, pos, entry, outcome, duplicate);
+}
+
+static void prepare(struct swarm_config *d, const struct swarm_options *options,
+                    struct faults *faults, struct observers *observers)
+{
+    d->cluster.applied = on_applied;
+    d->cluster.observer_ctx = observers;
     d->cluster.promised = faults_on_promise;
     d->cluster.promised_ctx = faults;
     d->cluster.in_transfer = faults_on_snapshot_step;
@@ -381,11 +415,12 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     struct swarm_event_history history;
     swarm_event_history_configure(&history, &d.cluster);
     struct faults faults = {0};
-    struct swarm_subscription subscription = {0};
-    prepare(&d, options, &faults, &subscription);
+    struct observers observers = {0};
+    prepare(&d, options, &faults, &observers);
 
     struct cluster *c = swarm_begin(options, &d.cluster, result);
-    subscription.cluster = c;
+    observers.subscription.cluster = c;
+    observers.expiry.cluster = c;
     swarm_script_define_programs(c, &script_rng, d.plan.unit_us);
     faults_init(&faults, c, &d.plan, rng_next(&rng));
     cluster_boot_all(c);
@@ -396,7 +431,8 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     faults_stop(&faults);
     if (healthy) {
         run_recovery(c, &d, result);
-        swarm_subscription_finish(&subscription, result->knobs);
+        swarm_subscription_finish(&observers.subscription, result->knobs);
+        check_expiry(c, &observers.expiry, d.recovery_us, result->knobs);
         check_deployments(c, &deployments, result->knobs);
         if (d.cluster.scripts_count > 0) {
             check_local_hooks(c);
@@ -407,5 +443,5 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     swarm_finish(options, c, &d.cluster, faults.count, result, out);
     swarm_script_close(&script);
     swarm_event_history_close(&history);
-    swarm_subscription_close(&subscription);
+    swarm_subscription_close(&observers.subscription);
 }
