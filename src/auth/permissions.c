@@ -18,8 +18,8 @@ const struct permission_info permission_table[] = {
     {"programs", "",
      "submit and manage all jobs, and write the keys that control bundled scripts: tasks*, cron/, "
      "worker/, notify/, "
-     "backup/, mk.control/, lock/singleton/, lock/tasks*, lock/template/ and their custom "
-     "prefixes"},
+     "backup/, mk.control/, mk.timer/, lock/singleton/, lock/tasks*, lock/template/ and their "
+     "custom prefixes"},
     {"submit", "KIND",
      "submit tasks of this kind, and read and cancel them; QUEUE/KIND for a queue other than "
      "tasks"},
@@ -109,8 +109,9 @@ static bool match_protected(const struct user *u, struct bytes text,
             return true;
         }
     }
-    /* This prefix is newer than the others; see is_applying in struct user. */
-    if (!u->is_applying && matches(text, bytes_of_string(LOCKS "template/"))) {
+    /* These prefixes are newer than the others; see is_applying in struct user. */
+    if (!u->is_applying && (matches(text, bytes_of_string(LOCKS "template/")) ||
+                            matches(text, bytes_of_string("mk.timer/")))) {
         return true;
     }
     struct reader r = reader_of(u->protected_prefixes);

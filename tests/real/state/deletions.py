@@ -54,6 +54,7 @@ class Deletions(unittest.TestCase):
             "lock/a/",
             "mk.",
             "mk.control/node/",
+            "mk.timer/app/",
             "cron/",
             "o",
             "own/",

@@ -99,6 +99,22 @@ static void locks_of_tasks_require_programs(void **state)
     assert_true(has_permission("lock backup", "write", "lock/backup/0001"));
 }
 
+static void keys_of_timers_require_programs(void **state)
+{
+    (void)state;
+    const char *key = "mk.timer/app/purge";
+    assert_false(has_permission("write", "write", key));
+    assert_false(has_permission("write mk.timer/", "write", key));
+    assert_false(has_permission("operate", "write", key));
+    assert_true(has_permission("programs", "write", key));
+    assert_true(has_permission("write", "read", key));
+    assert_true(has_permission("write", "write", "mk.timers/a"));
+    /* A node of release 0.10 may have admitted this write, and applies it. */
+    struct user committed = user_anonymous;
+    committed.is_applying = true;
+    assert_true(user_has_permission(&committed, "write", bytes_of_string(key)));
+}
+
 static const char *denial_message(const struct user *user, const char *word, const char *argument)
 {
     static struct errmsg errmsg;
@@ -180,6 +196,7 @@ int main(void)
         cmocka_unit_test(operate_covers_no_key_that_chooses_a_program_or_its_host),
         cmocka_unit_test(singleton_keys_require_programs),
         cmocka_unit_test(locks_of_tasks_require_programs),
+        cmocka_unit_test(keys_of_timers_require_programs),
         cmocka_unit_test(denial_names_required_permission),
         cmocka_unit_test(invalid_permission_is_reported),
         cmocka_unit_test(token_is_identified_by_its_secret),

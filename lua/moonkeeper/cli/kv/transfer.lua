@@ -12,8 +12,8 @@ local TXN_OPS_MAX = 128
 local COMMAND_BYTES_DEFAULT = 1600 << 10
 local COMMAND_BYTES_MAX = 2 << 20
 local SKIPPED_SHOWN = 5
--- The records of durable timers and of bundled:request, which need no special permission.
-local UNRESERVED_OWN_PREFIXES = { "mk.timer/", "request/named/", "request/stored/" }
+-- The records of bundled:request, which need no special permission.
+local UNRESERVED_OWN_PREFIXES = { "request/named/", "request/stored/" }
 
 ---@class kv.Change
 ---@field action "create"|"update"|"delete"
