@@ -2,6 +2,7 @@
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
+local siblings = require "moonkeeper.cli.kv.siblings"
 local transfer = require "moonkeeper.cli.kv.transfer"
 
 local KEY_BYTES_MAX = 1024 -- enforced by the state machine
@@ -14,7 +15,7 @@ local FENCE_FLAG = {
   "fail if a newer token holds LOCK or was used as LOCK:TOKEN; prefer $MOONKEEPER_FENCE alone",
 }
 local FORCE_FLAG =
-  { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
+  { "force", false, "allow any prefix, even if it covers all keys, locks or protected keys" }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
 -- Returns the record of a key, which has no `version` if the key does not exist. Only a range read can
@@ -164,8 +165,30 @@ local function delete_prefix(prefix)
   cli.check(batch, err)
 end
 
+local function list_keys(prefix)
+  local keys = mk.array {}
+  for _, page in ipairs(cli.read_range { prefix = prefix, keys_only = true }) do
+    for _, item in ipairs(cli.decode(page.items)) do
+      keys[#keys + 1] = item.key
+    end
+  end
+  return keys
+end
+
+local function print_planned_deletion(keys)
+  if cli.output ~= "json" then
+    for _, key in ipairs(keys) do
+      cli.printf("delete %s", cli.escape(key))
+    end
+  end
+  cli.confirm({ deleted = #keys, changed = #keys > 0, keys = keys }, "%d to delete", #keys)
+end
+
 local function delete(args, flags)
   local change, options = prepare_change(args[1], flags)
+  if flags["dry-run"] and not flags.prefix then
+    cli.usage_error "--dry-run requires --prefix"
+  end
   if not flags.prefix then
     local result = cli.decode(cli.call_machine("propose", "kv", "delete", change, options))
     result.changed = result.deleted == true
@@ -174,10 +197,20 @@ local function delete(args, flags)
   if flags.fence then
     cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
   end
+  local prefix = args[1]
+  local keys
   if not flags.force then
-    check_prefix("delete", args[1])
+    check_prefix("delete", prefix)
+    if siblings.are_possible(prefix) then
+      keys = list_keys(prefix)
+      siblings.check("delete", prefix, { existing = keys, deleted = keys })
+    end
   end
-  delete_prefix(args[1])
+  if flags["dry-run"] then
+    print_planned_deletion(keys or list_keys(prefix))
+  else
+    delete_prefix(prefix)
+  end
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
@@ -466,8 +499,16 @@ return {
     run = delete,
     accepts_empty = true,
     summary = "delete a key",
-    about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
-    flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" }, FORCE_FLAG },
+    about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check "
+      .. "fails.\n\n"
+      .. 'The prefix "a" also covers "a2/b". If keys exist under "a/", deleting such other keys '
+      .. "requires --force.",
+    flags = {
+      FENCE_FLAG,
+      { "prefix", false, "delete all keys that start with KEY" },
+      { "dry-run", false, "with --prefix, list the keys without deleting them" },
+      FORCE_FLAG,
+    },
   },
   {
     name = "list",
@@ -555,7 +596,7 @@ return {
     flags = {
       { "dry-run", false, "list the changes without making them" },
       { "prune", false, "delete the keys with PREFIX that are not in FILE" },
-      { "force", false, "allow changes to protected keys, and --prune with an empty prefix" },
+      { "force", false, "allow changes to protected keys, and --prune with any prefix" },
     },
   },
 }

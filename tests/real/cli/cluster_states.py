@@ -81,6 +81,7 @@ cluster events | deploy
 cluster kv get order/1 | paid
 cluster kv list order/ | order/1
 cluster kv history order/1 | paid
+cluster kv delete order/ --prefix --dry-run | order/1
 cluster kv export order/ | paid
 cluster kv import order/ keys.json --dry-run | order/1
 cluster query kv get '{"key":"order/1"}' | paid

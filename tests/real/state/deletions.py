@@ -66,6 +66,38 @@ class Deletions(unittest.TestCase):
         self.assertEqual(list(self.values()), ["lock/a/1", "own/a"])
         self.assertEqual(self.cli("kv delete --prefix '' --force"), "2 deleted\n")
 
+    def test_prefix_without_its_slash_needs_force_to_delete_other_keys(self):
+        for other in "test2/a", "test.", "test0":
+            for key in "test", "test/a", other:
+                self.cli(f"kv set {key} 1")
+            for mode in "", "--dry-run":
+                error = self.cli(f"kv delete test --prefix {mode}", USAGE)
+                self.assertIn(f'such as "{other}". Name the prefix "test/"', error)
+            self.assertEqual(self.cli("kv delete test --prefix --force"), "3 deleted\n")
+        for prefix, keys in (
+            ("test", ["test", "test/a"]),
+            ("test", ["test", "test1/a", "test2/a"]),
+            ("test/", ["test//a", "test/b"]),
+        ):
+            for key in keys:
+                self.cli(f"kv set {key} 1")
+            self.assertEqual(self.cli(f"kv delete {prefix} --prefix"), f"{len(keys)} deleted\n")
+
+    def test_dry_run_lists_the_keys_and_deletes_none(self):
+        keys = ["a/1", "a/2", "ab"]
+        for key in keys:
+            self.cli(f"kv set {key} 1")
+        self.assertEqual(
+            self.cli("kv delete a/ --prefix --dry-run"), "delete a/1\ndelete a/2\n2 to delete\n"
+        )
+        for prefix, expected in ("a --force", keys), ("ab", ["ab"]), ("z", []):
+            self.assertEqual(
+                json.loads(self.cli(f"kv delete {prefix} --prefix --dry-run -o json")),
+                {"changed": bool(expected), "deleted": len(expected), "keys": expected},
+            )
+        self.assertIn("requires --prefix", self.cli("kv delete ab --dry-run", USAGE))
+        self.assertEqual(list(self.values()), keys)
+
     def test_empty_argument_is_refused_unless_it_is_data(self):
         for command in EMPTY_ARGUMENTS.strip().replace("\n", ";").split(";"):
             self.assertIn("must not be empty", self.cli(command, USAGE), command)

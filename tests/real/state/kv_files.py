@@ -232,6 +232,22 @@ class Files(KvTest):
         self.load(values, "app/ --prune")
         self.assertEqual(self.values(), {**values, "apple": 1})
 
+    def test_prefix_without_its_slash_needs_force_to_prune_other_keys(self):
+        self.start()
+        self.store({"app": 1, "apple": 1})
+        refusal = 'such as "apple". Name the prefix "app/"'
+        for mode in "", "--dry-run":
+            self.assertIn(refusal, self.load({"app/a": 1}, f"app --prune {mode}", USAGE).stderr)
+        self.load({"app/a": 1}, "app")
+        for values in {}, {"app/a": 1}:
+            self.assertIn(refusal, self.load(values, "app --prune", USAGE).stderr)
+        self.load({"app/b": 1, "apple": 2, "apply": 1}, "app --prune")
+        self.assertEqual(self.values(), {"app/b": 1, "apple": 2, "apply": 1})
+        self.load({"apple": 2}, "app --prune --force")
+        self.assertEqual(self.values(), {"apple": 2})
+        self.load({}, "app --prune")
+        self.assertEqual(self.values(), {})
+
     def test_leased_and_own_keys_are_skipped(self):
         self.start()
         own = dict.fromkeys(

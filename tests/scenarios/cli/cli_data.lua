@@ -110,6 +110,7 @@ ok (the key did not exist)
         failure "timeout"
       ),
       ["kv mk.dump"] = failure "denied",
+      range = { items = { { key = "a" }, { key = "ab" } } },
     }, {
       parse_fence = parse_fence,
       overlaps_reserved_keys = function()

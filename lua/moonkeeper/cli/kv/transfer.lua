@@ -4,6 +4,7 @@ local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local file = require "moonkeeper.cli.kv.file"
 local mk = require "moonkeeper"
+local siblings = require "moonkeeper.cli.kv.siblings"
 
 -- The state machine enforces these two limits.
 local KEY_BYTES_MAX = 1024
@@ -131,6 +132,15 @@ local function read_values(path, prefix)
   return values
 end
 
+-- Returns the cluster's records by key.
+local function read_records(prefix)
+  local records = {}
+  for _, record in ipairs(cli.list(prefix)) do
+    records[record.key] = record
+  end
+  return records
+end
+
 -- Returns a kv.Change. `record` is the key's present record, if it has one. The condition on its version
 -- keeps the import from replacing a write, or a lease, that it has not seen. Version 0 means "absent".
 local function new_change(action, key, value, record)
@@ -144,14 +154,11 @@ local function new_change(action, key, value, record)
 end
 
 -- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys }.
-local function compare(values, prefix, prunes)
+local function compare(values, records, prunes)
   local changes = {}
-  local records = {}
   local others = { unchanged = 0, skipped = {} }
   local own_prefixes = fetch_own_prefixes()
-  for _, record in ipairs(cli.list(prefix)) do
-    local key = record.key
-    records[key] = record
+  for key, record in pairs(records) do
     local is_pruned = prunes and values[key] == nil
     if is_pruned and not is_own_key(key, own_prefixes) and not transfer.is_temporary(record) then
       changes[#changes + 1] = new_change("delete", key, nil, record)
@@ -183,6 +190,23 @@ local function check_unprotected(changes)
       end
     end
   end
+end
+
+-- The file's keys count as existing, because they too show that the prefix names a directory.
+local function check_siblings(prefix, values, records, changes)
+  local keys = { existing = {}, deleted = {} }
+  for key in pairs(records) do
+    table.insert(keys.existing, key)
+  end
+  for key in pairs(values) do
+    table.insert(keys.existing, key)
+  end
+  for _, change in ipairs(changes) do
+    if change.action == "delete" then
+      table.insert(keys.deleted, change.key)
+    end
+  end
+  siblings.check("prune", prefix, keys)
 end
 
 -- The largest value is written first, so that nothing has changed if the node refuses its size. Deletions are
@@ -303,11 +327,14 @@ function transfer.import(args, flags)
   if flags.prune and prefix == "" and not flags.force then
     cli.usage_error "cannot prune an empty prefix: it covers all keys. Name a prefix, or use --force"
   end
-  local changes, others = compare(read_values(path, prefix), prefix, flags.prune)
+  local values = read_values(path, prefix)
+  local records = read_records(prefix)
+  local changes, others = compare(values, records, flags.prune)
   local batches = make_batches(changes)
   local progress = { is_atomic = true, written = 0 }
   if not flags.force then
     check_unprotected(changes)
+    check_siblings(prefix, values, records, changes)
   end
   -- All batches are checked before the first is written, so that an invalid import changes nothing.
   for _, batch in ipairs(batches) do
