@@ -289,13 +289,23 @@ function cli.propose(machine, name, args)
   return cli.decode(cli.call_machine("propose", machine, name, args))
 end
 
+-- Calls visit for each record of a kv range. A decoded value can be many times as large as its
+-- encoding, so only one page is decoded at a time.
+function cli.each_decoded_record(args, level, visit)
+  for _, page in ipairs(cli.read_range(args, level)) do
+    for _, record in ipairs(cli.decode(page.items)) do
+      visit(record)
+    end
+  end
+end
+
 -- Returns all kv records whose keys start with the prefix. The `level` argument is the read consistency level
 -- given with the --read option, or nil. `revision` defaults to the latest.
 function cli.list(prefix, level, revision)
   local items = mk.array {}
-  for _, page in ipairs(cli.read_range({ prefix = prefix, revision = revision }, level)) do
-    table.move(cli.decode(page.items), 1, #page.items, #items + 1, items)
-  end
+  cli.each_decoded_record({ prefix = prefix, revision = revision }, level, function(record)
+    items[#items + 1] = record
+  end)
   return items
 end
 

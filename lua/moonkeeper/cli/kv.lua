@@ -167,11 +167,9 @@ end
 
 local function list_keys(prefix)
   local keys = mk.array {}
-  for _, page in ipairs(cli.read_range { prefix = prefix, keys_only = true }) do
-    for _, item in ipairs(cli.decode(page.items)) do
-      keys[#keys + 1] = item.key
-    end
-  end
+  cli.each_decoded_record({ prefix = prefix, keys_only = true }, nil, function(record)
+    keys[#keys + 1] = record.key
+  end)
   return keys
 end
 
@@ -574,7 +572,7 @@ return {
       .. "'' selects all keys. Expiring keys and moonkeeper's own are skipped.\n\n"
       .. 'A string that starts with "mk:" is an escape: "mk:hex:00ff" is binary data, "mk:number:7" is a '
       .. 'numeric key of a table (also nan, inf and -inf as values), and "mk:text:mk:a" is the text "mk:a". '
-      .. "The number 1 is an integer, and 1.0 is a float.",
+      .. "The number 1 is an integer, and 1.0 is a float. Values above 64 KiB are not indented.",
     flags = { REVISION_FLAG, cli.READ_FLAG },
   },
   {

@@ -185,6 +185,30 @@ class Files(KvTest):
         self.assertEqual(self.cli("kv export ''").stdout, json.dumps(expected, indent=2) + "\n")
         self.assertEqual(self.cli("kv export none/").stdout, "{}\n")
 
+    def test_only_small_values_are_indented(self):
+        self.start()
+        # The encoding of a list with one long string has 4 more bytes than the string.
+        small, large = ["x" * 65532], ["x" * 65533]
+        self.store({"a": small, "b": large, "c": {"y": large, 1: [{}, [], "mk:"]}, "d": [1]})
+        self.assertEqual(
+            self.cli("kv export ''").stdout.replace("x" * 65532, "..."),
+            '{\n  "a": [\n    "..."\n  ],\n  "b": ["...x"],\n'
+            '  "c": {"mk:number:1": [{},[],"mk:text:mk:"],"y": ["...x"]},\n'
+            '  "d": [\n    1\n  ]\n}\n',
+        )
+
+    @cpu_bound
+    def test_nested_lists_do_not_exhaust_the_memory(self):
+        self.start()
+        value = [0] * 140_000
+        for _ in range(19):
+            value = [value]
+        self.store(numbered(8, value))
+        for command in "export app/ > file", "import app/ file > result", "list -o json > list":
+            script = f'ulimit -d {128 << 10} && "$0" kv {command}'
+            subprocess.run(["sh", "-c", script, BINARY], env=environment(self.env), check=True)
+        self.assertIn("8 unchanged", pathlib.Path("result").read_text())
+
     def test_invalid_file_writes_nothing(self):
         self.start()
         valid = json.dumps(numbered(200, "longer than the last"))[:-1]

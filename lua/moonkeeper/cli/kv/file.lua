@@ -14,6 +14,9 @@ local DEPTH_MAX = 21
 local NON_FINITE = { nan = 0 / 0, inf = math.huge, ["-inf"] = -math.huge }
 local ARRAY = getmetatable(mk.array {})
 local ANY_SIZE <const> = true -- lifts the size limit of cli.json()
+local INDENT = "  "
+-- Indentation can make a value 45 times as large, so one with a longer encoding gets a single line.
+local INDENTED_BYTES_MAX = 64 << 10
 
 local file = {}
 
@@ -70,32 +73,49 @@ local function is_before(a, b)
   return a < b
 end
 
+local function sort_keys(map)
+  local keys = {}
+  for key in pairs(map) do
+    keys[#keys + 1] = key
+  end
+  table.sort(keys, is_before)
+  return keys
+end
+
+-- `indent` is that of the line on which the value starts, or nil to keep the value on that line.
 local function format_value(value, indent)
   if type(value) ~= "table" then
     return format_scalar(value)
   end
   local is_array = getmetatable(value) == ARRAY
   local brackets = is_array and "[%s]" or "{%s}"
-  local inner = indent .. "  "
-  local keys = {}
-  local lines = {}
-  for key in pairs(value) do
-    keys[#keys + 1] = key
+  local inner = indent and indent .. INDENT
+  local elements = {}
+  if is_array then
+    for i, element in ipairs(value) do
+      elements[i] = format_value(element, inner)
+    end
+  else
+    for i, key in ipairs(sort_keys(value)) do
+      elements[i] = format_scalar(key, true) .. ": " .. format_value(value[key], inner)
+    end
   end
-  table.sort(keys, is_before)
-  for i, key in ipairs(keys) do
-    local label = is_array and "" or format_scalar(key, true) .. ": "
-    lines[i] = inner .. label .. format_value(value[key], inner)
+  if not indent or #elements == 0 then
+    return brackets:format(table.concat(elements, ","))
   end
-  if #lines == 0 then
-    return brackets:format ""
-  end
-  return brackets:format("\n" .. table.concat(lines, ",\n") .. "\n" .. indent)
+  return brackets:format("\n" .. inner .. table.concat(elements, ",\n" .. inner) .. "\n" .. indent)
 end
 
--- Returns the text of a file, given the values by key.
-function file.format(values)
-  return format_value(values, "") .. "\n"
+-- Prints a file. each_entry(visit) must call visit(key, value) for each key, in order.
+function file.print(each_entry)
+  local is_empty = true
+  each_entry(function(key, value)
+    local is_small = #cli.to_msgpack(value) <= INDENTED_BYTES_MAX
+    cli.write_data((is_empty and "{\n" or ",\n") .. INDENT .. format_scalar(key, true) .. ": ")
+    cli.write_data(format_value(value, is_small and INDENT or nil))
+    is_empty = false
+  end)
+  cli.write_data(is_empty and "{}\n" or "\n}\n")
 end
 
 -- ---- reading -------------------------------------------------------------------------------------
@@ -134,12 +154,20 @@ local function unescape(value, location)
   return result
 end
 
--- Returns a copy of a JSON value without escapes. `depth` is 0 for the whole file.
+-- Returns a JSON value without escapes, and reuses its lists. `depth` is 0 for the whole file.
 local function parse_value(value, location, depth)
   if type(value) ~= "table" then
     return unescape(value, location)
   elseif depth > DEPTH_MAX then
     reject(location, ("a value can have at most %d levels"):format(DEPTH_MAX))
+  end
+  if getmetatable(value) == ARRAY then
+    for i, element in ipairs(value) do
+      if type(element) == "string" or type(element) == "table" then
+        value[i] = parse_value(element, ("%s[%d]"):format(location, i), depth + 1)
+      end
+    end
+    return value
   end
   local result = setmetatable({}, getmetatable(value))
   for name, element in pairs(value) do

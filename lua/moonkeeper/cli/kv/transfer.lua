@@ -81,18 +81,18 @@ local function note_skipped(keys)
 end
 
 function transfer.export(args, flags)
-  local values = {}
   local skipped = {}
   local revision = cli.integer_flag(flags, "revision", "a log index")
   local own_prefixes = fetch_own_prefixes()
-  for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
-    if is_own_key(record.key, own_prefixes) or transfer.is_temporary(record) then
-      table.insert(skipped, record.key)
-    else
-      values[record.key] = record.value
-    end
-  end
-  cli.write_data(file.format(values))
+  file.print(function(print_entry)
+    cli.each_decoded_record({ prefix = args[1], revision = revision }, flags.read, function(record)
+      if is_own_key(record.key, own_prefixes) or transfer.is_temporary(record) then
+        table.insert(skipped, record.key)
+      else
+        print_entry(record.key, record.value)
+      end
+    end)
+  end)
   note_skipped(skipped)
 end
 
@@ -132,12 +132,13 @@ local function read_values(path, prefix)
   return values
 end
 
--- Returns the cluster's records by key.
+-- Returns the cluster's records by key. Each value is in MessagePack, which needs less memory.
 local function read_records(prefix)
   local records = {}
-  for _, record in ipairs(cli.list(prefix)) do
+  cli.each_decoded_record({ prefix = prefix }, nil, function(record)
+    record.value = cli.to_msgpack(record.value)
     records[record.key] = record
-  end
+  end)
   return records
 end
 
@@ -168,7 +169,7 @@ local function compare(values, records, prunes)
     local record = records[key]
     if is_own_key(key, own_prefixes) or transfer.is_temporary(record) then
       table.insert(others.skipped, key)
-    elseif record and cli.to_msgpack(record.value) == cli.to_msgpack(value) then
+    elseif record and record.value == cli.to_msgpack(value) then
       others.unchanged = others.unchanged + 1
     else
       changes[#changes + 1] = new_change(record and "update" or "create", key, value, record)
