@@ -139,13 +139,14 @@ class KvTest(unittest.TestCase):
             "reader": "--read app/",
             "writer": "--write app/",
             "part": "--read app/ --write app/0",
+            "elsewhere": "--read app/ --write other/",
         }
         for name, flags in tokens.items():
             pathlib.Path(name).touch(0o600)
             pathlib.Path(name).write_text(self.cli(f"users add {name} {flags}").stdout)
         many = numbered(200, "longer than the last")
         for arguments, values in (
-            ("--token-file reader", many),
+            ("--token-file elsewhere", many),
             ("--token-file part", {**many, "app/z": 1}),
             ("--token-file writer", {**many, "app/safe/a": 2}),
             ("--token-file writer --force --prune", many),
@@ -153,6 +154,13 @@ class KvTest(unittest.TestCase):
             for mode in "--dry-run", "":
                 error = self.load(values, f"app/ {arguments} {mode}", ERROR).stderr
                 self.assertIn("permission", error)
+        self.assertIn("permission", self.load(many, "app/ --token-file reader", ERROR).stderr)
+        for name in "reader", "writer":
+            done = self.load({"app/a": 1}, f"app/ --dry-run --token-file {name}")
+            self.assertIn("create app/a\n", done.stdout)
+            self.assertEqual("could not be checked" in done.stderr, name == "reader")
+        self.assertEqual(self.load({}, "app/ --dry-run --token-file reader").stderr, "")
+        self.load({"other": 1}, "app/ --dry-run --token-file reader", ERROR)
         for arguments, values in ("app/", {**many, "app/safe/a": 2}), ("app/ --prune", many):
             self.assertIn("--force", self.load(values, arguments, USAGE).stderr)
         self.assertEqual(self.values(), {"app/safe/a": 1})

@@ -260,6 +260,17 @@ local function check_ops(ops)
   return cli.request_machine("query", "kv", "txn", { ops = mk.array {}, otherwise = ops })
 end
 
+-- Returns false if the user may write no key at all. Any permission to write keys allows leases,
+-- so the node's check of a grant tells that.
+local function can_write_any_key()
+  local result, err = check_ops { { op = "lease_grant" } }
+  if err and err.code == "denied" then
+    return false
+  end
+  cli.check(result, err)
+  return true
+end
+
 local function write_ops(ops, progress)
   local result, err = cli.request_machine("propose", "kv", "txn", { ops = ops })
   if result then
@@ -337,9 +348,13 @@ function transfer.import(args, flags)
     check_unprotected(changes)
     check_siblings(prefix, values, records, changes)
   end
-  -- All batches are checked before the first is written, so that an invalid import changes nothing.
-  for _, batch in ipairs(batches) do
-    submit(check_ops, batch, progress)
+  if flags["dry-run"] and #changes > 0 and not can_write_any_key() then
+    cli.note "the writes could not be checked, because the user has no permission to write keys"
+  else
+    -- All batches are checked before the first is written, so an invalid import changes nothing.
+    for _, batch in ipairs(batches) do
+      submit(check_ops, batch, progress)
+    end
   end
   note_skipped(others.skipped)
   if #batches > 1 then
