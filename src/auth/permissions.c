@@ -48,6 +48,9 @@ const struct user user_unauthenticated = {0};
 
 #define LOCKS "lock/"
 
+/* From this cluster version on, every node knows all built-in protected prefixes. */
+enum { NEWER_PREFIXES_CLUSTER_VERSION = 7 };
+
 /* ---- Parsing --------------------------------------------------------------------------------- */
 
 struct permission {
@@ -110,8 +113,9 @@ static bool match_protected(const struct user *u, struct bytes text,
         }
     }
     /* These prefixes are newer than the others; see is_applying in struct user. */
-    if (!u->is_applying && (matches(text, bytes_of_string(LOCKS "template/")) ||
-                            matches(text, bytes_of_string("mk.timer/")))) {
+    const bool has_newer = !u->is_applying || u->cluster_version >= NEWER_PREFIXES_CLUSTER_VERSION;
+    if (has_newer && (matches(text, bytes_of_string(LOCKS "template/")) ||
+                      matches(text, bytes_of_string("mk.timer/")))) {
         return true;
     }
     struct reader r = reader_of(u->protected_prefixes);

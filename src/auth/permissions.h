@@ -35,8 +35,8 @@ struct user {
      * strings, or empty. */
     struct bytes protected_prefixes;
     struct bytes address; /* Origin of the current request, for the audit trail; may be empty. */
-    /* Set while a committed command is checked. All nodes must reach the same result, so only the
-     * built-in prefixes of release 0.6 apply. */
+    /* Set while a committed command is checked. All nodes must reach the same result, so below
+     * cluster version 7, only the built-in prefixes of release 0.6 apply. */
     bool is_applying;
     uint32_t cluster_version; /* Selects the kv permission rules. */
 };

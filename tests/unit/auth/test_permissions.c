@@ -112,6 +112,12 @@ static void keys_of_timers_require_programs(void **state)
     /* A node of release 0.10 may have admitted this write, and applies it. */
     struct user committed = user_anonymous;
     committed.is_applying = true;
+    committed.cluster_version = 6;
+    assert_true(user_has_permission(&committed, "write", bytes_of_string(key)));
+    /* Once no such node is left, a write that "programs" has admitted must also be applied. */
+    committed.cluster_version = 7;
+    assert_false(user_has_permission(&committed, "write", bytes_of_string(key)));
+    committed.permissions = bytes_of_string("\x91\xa8programs");
     assert_true(user_has_permission(&committed, "write", bytes_of_string(key)));
 }
 
