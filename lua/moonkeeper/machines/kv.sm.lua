@@ -386,12 +386,11 @@ local function attach_key(st, id, key, meta)
   return id
 end
 
--- Detaches a key from its lease or its deadline, if it has one.
-local function detach_key(st, record, key)
-  local lifetime = record[LIFETIME]
+-- Detaches a key from its lease or its deadline.
+local function detach_key(st, lifetime, key)
   if type(lifetime) == "table" then
     st.expiring[expiring_key(lifetime[DEADLINE], key)] = nil
-  elseif lifetime then
+  else
     local lease = st.leases[lifetime]
     st.attached[attached_key(lifetime, key)] = nil
     lease.keys = lease.keys - 1
@@ -776,26 +775,36 @@ end
 
 -- ---- keys ----------------------------------------------------------------------------------------
 
+-- Adds the field `lease` or `ttl_ms` to the reply for a key that expires, and returns the reply.
+local function add_lifetime(item, lifetime)
+  if type(lifetime) == "table" then
+    item.ttl_ms = lifetime[TTL]
+  else
+    item.lease = lifetime
+  end
+  return item
+end
+
 -- Converts a record to its reply format. The value is copied because later operations may modify
 -- it.
-local function item_of(record, key, omits_value)
-  local lease = record[LIFETIME] or nil
-  local ttl_ms
-  if lease and type(lease) == "table" then
-    lease, ttl_ms = nil, lease[TTL]
-  end
+local function item_of(record, key)
+  local lifetime = record[LIFETIME]
   local item = {
     key = key,
+    value = mk.copy(record[VALUE]),
     version = record[VERSION],
     created = record[CREATED],
     changes = record[CHANGES],
-    lease = lease,
-    ttl_ms = ttl_ms,
   }
-  if not omits_value then
-    item.value = mk.copy(record[VALUE])
-  end
-  return item
+  return lifetime and add_lifetime(item, lifetime) or item
+end
+
+-- Like item_of(), but omits the value.
+local function key_item_of(record, key)
+  local lifetime = record[LIFETIME]
+  local item =
+    { key = key, version = record[VERSION], created = record[CREATED], changes = record[CHANGES] }
+  return lifetime and add_lifetime(item, lifetime) or item
 end
 
 local function item_or_null(record)
@@ -824,7 +833,7 @@ local function change_lifetime(st, key, old, args, meta)
   end
   local lifetime = old and old[LIFETIME]
   if lifetime and lifetime ~= lease then
-    detach_key(st, old, key)
+    detach_key(st, lifetime, key)
     drop_empty_index(st)
   end
   if ttl_ms ~= nil then
@@ -926,7 +935,10 @@ end
 
 local function remove_key(st, key, record, changed)
   mark_changed(changed, key)
-  detach_key(st, record, key)
+  local lifetime = record[LIFETIME]
+  if lifetime then
+    detach_key(st, lifetime, key)
+  end
   st.keys[key] = nil
 end
 
@@ -1029,6 +1041,7 @@ local function list(st, args, meta)
   end
   local limit = check_limit(args.limit, LIST_DEFAULT, LIST_MAX)
   local keys_only = get_flag(args, "keys_only")
+  local convert = keys_only and key_item_of or item_of
   local items = mk.array({})
   local listed = 0
   local bytes = 0
@@ -1038,7 +1051,7 @@ local function list(st, args, meta)
       return { items = items, next = items[listed].key, index = meta.index }
     end
     listed = listed + 1
-    items[listed] = item_of(record, key, keys_only)
+    items[listed] = convert(record, key)
   end
   return { items = items, index = meta.index }
 end
@@ -1197,11 +1210,10 @@ local function compare_record(record, field, relation, expected)
   return relation(record[field], expected)
 end
 
--- Applies a relation to the lease ID in a lifetime. A key without a lease compares as the ID 0.
-local function on_lease_id(relation)
-  return function(lifetime, expected)
-    return relation(type(lifetime) == "number" and lifetime or 0, expected)
-  end
+-- Like compare_record(), for the lease ID. That is 0 for a key without a lease.
+local function compare_lease(record, _, relation, expected)
+  local id = record and record[LIFETIME]
+  return relation(id and type(id) ~= "table" and id or 0, expected)
 end
 
 -- Evaluates a comparison such as { op = ">", key = "a", changes = 7 }. A range comparison must be
@@ -1209,24 +1221,22 @@ end
 local function compare(st, comparison)
   local field, expected = parse_comparison(comparison)
   local relation = RELATIONS[comparison.op or "="]
-  if field == LIFETIME then
-    relation = on_lease_id(relation)
-  end
+  local holds = field == LIFETIME and compare_lease or compare_record
   if comparison.key ~= nil then
     if comparison.prefix ~= nil or comparison.from ~= nil or comparison.to ~= nil then
       reject("a comparison takes either a key or a range, not both")
     end
     check_key(comparison.key)
-    return compare_record(st.keys[comparison.key], field, relation, expected)
+    return holds(st.keys[comparison.key], field, relation, expected)
   end
   local is_empty = true
   for _, record in mk.range(st.keys, parse_range(comparison)) do
     is_empty = false
-    if not compare_record(record, field, relation, expected) then
+    if not holds(record, field, relation, expected) then
       return false
     end
   end
-  return not is_empty or compare_record(nil, field, relation, expected)
+  return not is_empty or holds(nil, field, relation, expected)
 end
 
 local function check_list(value, name)

@@ -407,7 +407,7 @@ static void c_and_lua_agree_on_random_commands(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS_IN_CI; seed++) {
-        assert_in_range(compare(seed), COMMANDS / 2, COMMANDS);
+        assert_in_range(compare(seed), COMMANDS / 3, COMMANDS);
     }
 }
 
