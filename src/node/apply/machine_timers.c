@@ -109,16 +109,18 @@ static struct wake_throttle *find_throttle(const struct machine_timers *t, struc
     return NULL;
 }
 
-/* Gives a state machine a throttle, unless it has one. */
-static void ensure_throttle(struct machine_timers *t, const char *machine)
+/* Returns the throttle of a state machine, and creates it if necessary. */
+static struct wake_throttle *ensure_throttle(struct machine_timers *t, const char *machine)
 {
-    if (find_throttle(t, bytes_of_string(machine)) != NULL) {
-        return;
+    struct wake_throttle *throttle = find_throttle(t, bytes_of_string(machine));
+    if (throttle != NULL) {
+        return throttle;
     }
     t->throttles = alloc_resize(t->throttles, t->throttles_count + 1, sizeof *t->throttles);
-    struct wake_throttle *throttle = &t->throttles[t->throttles_count++];
+    throttle = &t->throttles[t->throttles_count++];
     *throttle = (struct wake_throttle){0};
     copy_name(machine, throttle->machine);
+    return throttle;
 }
 
 /* Returns true if other work waits for the state machine's next wake-up, so that a long series of
@@ -206,7 +208,8 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     uint64_t due_us = node_now(n) + (in_ms > 0 ? (uint64_t)in_ms * 1000 : 0);
     const struct wake_throttle *throttle = find_throttle(t, bytes_of_string(info->name));
     if (throttle != NULL) {
-        due_us = max_u64(due_us, throttle->until_us);
+        /* Other entries cause polls while the last wake command has yet to be applied. */
+        due_us = max_u64(due_us, max_u64(throttle->until_us, throttle->proposed_us + THROTTLE_US));
     }
     set_due_time(t, add_timer(t, info->name), due_us);
 }
@@ -257,7 +260,7 @@ void machine_timers_round(struct node *n)
 
 static void propose_wake(struct node *n, const char *machine)
 {
-    ensure_throttle(&n->machine_timers, machine);
+    ensure_throttle(&n->machine_timers, machine)->proposed_us = node_now(n);
     const struct proposal q = {
         .kind = ENTRY_COMMAND,
         .machine = bytes_of_string(machine),

@@ -20,8 +20,9 @@ struct wake {
 /* Rate limit for a state machine's wake commands, which consume CPU time on every node. */
 struct wake_throttle {
     char machine[MACHINE_NAME_BYTES_MAX + 1];
-    uint64_t until_us; /* Earliest time of the next wake-up. */
-    uint32_t wakes;    /* Consecutive wake-ups at the maximum rate. */
+    uint64_t until_us;    /* Earliest time of the next wake-up. */
+    uint64_t proposed_us; /* Time at which the last wake command was proposed. */
+    uint32_t wakes;       /* Consecutive wake-ups at the maximum rate. */
 };
 
 struct machine_timers {
