@@ -236,8 +236,9 @@ uint32_t test_history_begin(struct test_history *h, const char *method, struct b
         return TEST_HISTORY_NONE;
     }
     call.key = format_value(view_get(request.args, "key"));
-    /* The end of a lease deletes the key without a call that the history could record. */
-    if (!view_is_nil(view_get(request.args, "lease"))) {
+    /* An expiration deletes the key without a call that the history could record. */
+    if (!view_is_nil(view_get(request.args, "lease")) ||
+        !view_is_nil(view_get(request.args, "ttl_ms"))) {
         exclude_key(h, slice_bytes(call.key));
     }
     ARRAY_MAKE_ROOM(h->calls, h->calls_count, h->calls_capacity, 128);

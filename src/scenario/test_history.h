@@ -2,7 +2,7 @@
  *
  * The checker knows only get, set and delete. A successful conditional set or delete counts as a
  * write, and a failed one as a no-op. Local reads are ignored. A key that a transaction, create,
- * delete_range or lease can change is excluded, with all of its calls. If scripts may also write,
+ * delete_range or expiration can change is excluded, with all of its calls. If scripts may write,
  * the history is incomplete and is checked only on request. */
 #ifndef MK_SCENARIO_TEST_HISTORY_H
 #define MK_SCENARIO_TEST_HISTORY_H

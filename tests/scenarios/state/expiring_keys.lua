@@ -81,16 +81,28 @@ t.it("a backlog of keys expires quickly, and does not delay a lease [slow]", fun
   t.eq(count(c, "ban/"), 0)
 end, LONG)
 
-t.it("keys that expire one after the other cause at most one entry per 10 ms [slow]", function()
-  local c <close> = start()
-  local ops = {}
-  for i = 1, 128 do
-    ops[i] = { op = "set", key = "ban/" .. i, value = true, ttl_ms = 1000 + i }
-  end
-  local index = t.ok(c:propose("kv", "txn", { ops = ops })).index
-  c:run_for(1200)
+t.it("a stream of keys causes at most one wake-up per 10 ms [slow]", function()
+  local c <close> = start [[
+    local function on_wake(ev) note(ev.cluster_time_ms) end
+    if mk.info().id == "n1" then mk.on("commit", on_wake, { machine = "kv", cmd = "wake" }) end]]
+  c:wait_leader():eval [[
+    for i = 1, 1000 do
+      mk.task.spawn(mk.kv.set, "ban/" .. i, true, { ttl_ms = 100 })
+      mk.task.sleep(1)
+    end]]
+  c:run_for(1000)
   t.eq(count(c, "ban/"), 0)
-  t.ok(t.ok(c:query("kv", "get", { key = "ban/1" })).index - index <= 14)
+  local times_ms = source_app.list_notes(c)
+  t.ok(#times_ms <= (times_ms[#times_ms] - times_ms[1]) / 10 + 1)
+end)
+
+t.it("the check of linearizability allows for an expiration [slow]", function()
+  local c <close> = t.cluster {}
+  c:start()
+  t.ok(c:propose("kv", "set", { key = "ban/1", value = true, ttl_ms = 100 }))
+  c:run_for(1000)
+  t.eq(t.ok(c:query("kv", "get", { key = "ban/1" })).value, nil)
+  c:check { "linearizable" }
 end)
 
 t.it("keys expire although they have exhausted the quota [slow]", function()
