@@ -5,7 +5,9 @@ local mk = require "moonkeeper"
 local siblings = require "moonkeeper.cli.kv.siblings"
 local transfer = require "moonkeeper.cli.kv.transfer"
 
-local KEY_BYTES_MAX = 1024 -- enforced by the state machine
+-- The state machine enforces these two limits.
+local KEY_BYTES_MAX = 1024
+local TTL_MIN_MS = 100
 local CELL_BYTES_MAX = 256
 local DELETE_BATCH_KEYS = 1000
 local NO_WAIT_MS <const> = 0
@@ -94,6 +96,9 @@ local function set(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
   change.ttl_ms = flags.ttl and cli.duration("ttl", flags.ttl)
+  if change.ttl_ms and change.ttl_ms < TTL_MIN_MS then
+    cli.usage_error(("--ttl must be at least %dms; omit it for a permanent key"):format(TTL_MIN_MS))
+  end
   change.value = read_value(args[2], flags.json)
   -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is still written,
   -- because a write also checks the fence and notifies the watchers.
@@ -477,7 +482,7 @@ return {
     accepts_empty = true,
     summary = "write a value, optionally checking its version",
     about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with status 6 if the --if-version or "
-      .. "--fence check fails.",
+      .. "--fence check fails. To see how long a key with a TTL has left, run kv get KEY -o json.",
     flags = {
       FENCE_FLAG,
       { "if-version", "N", "write only if KEY has this version; 0 means KEY must not exist" },
@@ -485,7 +490,7 @@ return {
       {
         "ttl",
         "DURATION",
-        "delete KEY after this time, such as 30s or 2h; a later write replaces or removes the TTL",
+        "delete KEY after this time, such as 30s or 2h; without it, KEY becomes permanent",
       },
     },
   },
@@ -557,8 +562,8 @@ return {
     accepts_empty = true,
     summary = "restore deleted keys from the history or a backup",
     about = "Create the keys that start with PREFIX and existed at a revision or in a backup, but are "
-      .. "missing now. Existing keys are not changed, and keys that had a lease or a TTL are not restored. If the "
-      .. "command is interrupted, run it again.",
+      .. "missing now. Existing keys are not changed, and keys that had a lease or a TTL are "
+      .. "not restored. If the command is interrupted, run it again.",
     flags = { REVISION_FLAG, { "backup", "FILE", "read the keys from this backup" }, FORCE_FLAG },
   },
   {

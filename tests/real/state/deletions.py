@@ -155,7 +155,7 @@ class Deletions(unittest.TestCase):
         self.assertTrue(json.loads(self.cli("kv set a 1 -o json"))["changed"])
         self.assertNotIn("ttl_ms", self.cli("kv get a -o json"))
         self.assertIn("--ttl", self.cli("kv set a 1 --ttl soon", USAGE))
-        self.assertIn("100", self.cli("kv set a 1 --ttl 0", 1))
+        self.assertIn("permanent", self.cli("kv set a 1 --ttl 0", USAGE))
         self.assertIn("TTL", self.cli("kv set mk.control/node/n1/drain 1 --ttl 1h", 1))
         self.cli("kv set b 1 --ttl 100ms")
         node.http_request("PUT", "/kv/c?ttl_ms=100", b"1")
