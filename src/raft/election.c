@@ -190,13 +190,31 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
     r->resend_due_us = is_election_urgent(r) ? r->now_us + r->resend_interval_us : UINT64_MAX;
 }
 
+/* A node that receives votes but cannot replicate would win every election, so it waits for two
+ * timeouts. The timers of the others expire within the first, and the second lets them repeat a
+ * split vote. */
+static void let_others_campaign(struct raft *r)
+{
+    election_schedule(r, 2 * r->options.election_max_us);
+}
+
+void election_after_higher_term(struct raft *r, bool is_unanswered)
+{
+    /* Two nodes whose appends are lost would depose each other forever, and each of their elections
+     * would restart the timers of the other voters. */
+    if (is_unanswered && r->was_deposed_unanswered) {
+        let_others_campaign(r);
+        return;
+    }
+    r->was_deposed_unanswered = is_unanswered;
+    /* No other node can win until the promises expire, so this one campaigns at once. */
+    election_schedule(r, 0);
+}
+
 void election_after_quorum_loss(struct raft *r)
 {
-    /* A node that receives votes but cannot replicate would win every election, so a leader that
-     * has committed nothing in its term waits for two timeouts. The timers of the others expire
-     * within the first, and the second lets them repeat a split vote. */
     if (r->commit_index < r->lead.noop_index) {
-        election_schedule(r, 2 * r->options.election_max_us);
+        let_others_campaign(r);
         return;
     }
     /* The former leader may be the only node that can win when the outage ends. It has the longest

@@ -1,4 +1,4 @@
--- Two healthy nodes keep committing, whichever type of message the third cannot send or receive.
+-- A healthy majority keeps committing, whichever type of message the others cannot send or receive.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -63,3 +63,27 @@ for _, type in ipairs(TYPES) do
     end)
   end
 end
+
+t.it("the cluster commits after two nodes that cannot send appends depose each other", function()
+  local c <close> = t.cluster { n = 5 }
+  c:start()
+  wait_for_commit(c)
+  local first = c:wait_leader()
+  local second = c:node(first.id % 5 + 1)
+  -- The healthy nodes cannot campaign until the faulty ones have won three elections.
+  local function drop_requests_of_healthy_nodes(probability)
+    for i = 1, 3 do
+      c:drop((second.id + i - 1) % 5 + 1, nil, probability, { type = "vote" })
+    end
+  end
+  drop_requests_of_healthy_nodes(1)
+  c:drop(first.id, nil, 1, { type = "append" })
+  c:drop(second.id, nil, 1, { type = "append" })
+  local term = first:term()
+  c:run_until(function()
+    return second:term() >= term + 3
+  end, RECOVERY_MS, "three elections")
+  drop_requests_of_healthy_nodes(0)
+  wait_for_commit(c)
+  c:heal()
+end, { seeds = 3 })
