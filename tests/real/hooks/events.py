@@ -89,12 +89,14 @@ class Failover(unittest.TestCase):
         first = c.wait_settled()
         cls.first_term = first.status()["term"]
         cls.write("a")
+        cls.wait_commit_hooks(first.status()["last_applied"])
         first.kill()
         cls.wait_leader_after_term(cls.first_term)
         first.start()
         cls.write("b")
         second = c.wait_settled()
         term = second.status()["term"]
+        cls.wait_commit_hooks(second.status()["last_applied"])
         assert second.stop() == 0
         cls.wait_leader_after_term(term)
         before = len(runs(second))
@@ -103,15 +105,21 @@ class Failover(unittest.TestCase):
         wait_until(lambda: len(runs(second)) > before, 10, f"the hooks of {second.name}")
         cls.write("c")
         cls.wait_leader_after_term(term)
-        index = c.wait_leader().status()["last_applied"]
-        for x in c.nodes:
-            wait_until(
-                lambda: any(ev["index"] >= index for ev in named(runs(x)[-1], "commit")),
-                10,
-                f"the last commit on {x.name}",
-            )
+        cls.wait_commit_hooks(c.wait_leader().status()["last_applied"])
         cls.runs = {x.name: runs(x) for x in c.nodes}
         cls.killed, cls.stopped = first.name, second.name
+
+    @classmethod
+    def wait_commit_hooks(cls, index):
+        """Waits until the current process of each node has logged the commit of this index."""
+
+        def has_caught_up(node):
+            return any(
+                ev["index"] >= index for run in runs(node)[-1:] for ev in named(run, "commit")
+            )
+
+        for x in cls.cluster.nodes:
+            wait_until(lambda: has_caught_up(x), 10, f"commit {index} on {x.name}")
 
     @classmethod
     def tearDownClass(cls):
