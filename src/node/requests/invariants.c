@@ -25,14 +25,14 @@ static bool is_leader_current(const struct node *n)
 
 /* Sums over the calls in all four places. */
 struct call_totals {
-    uint32_t calls, renewals, fenced, unforwarded, waiting, admitted;
+    uint32_t calls, renewals, bare, unforwarded, waiting, admitted;
     uint64_t bytes, instructions, claimed_bytes, claimed_renewals, admitted_weight, admitted_bytes;
 };
 
 static void add_call(const struct pending *x, struct call_totals *sum)
 {
     sum->calls++;
-    sum->fenced += x->arrival != 0;
+    sum->bare += x->arrival != 0;
     sum->unforwarded += x->leader_term != 0;
     sum->bytes += x->counted_bytes;
     sum->instructions += x->instructions;
@@ -212,19 +212,20 @@ static void check_session_cache(const struct sessions *s)
     }
 }
 
-/* All fenced calls are listed in the order of arrival, so a tenure barrier needs only the first. */
-static void check_fenced_calls(const struct proposals *p, const struct call_totals *sum)
+/* Calls with a bare token are listed in the order of arrival, so a barrier needs only the first. */
+static void check_bare_calls(const struct proposals *p, const struct call_totals *sum)
 {
     uint32_t count = 0;
     uint64_t previous = 0;
     const struct pending *x;
-    TAILQ_FOREACH (x, &p->fenced, fenced_link) {
+    TAILQ_FOREACH (x, &p->bare, bare_link) {
+        ASSERT(x->is_fenced);
         ASSERT(x->arrival > previous);
         previous = x->arrival;
         count++;
     }
     ASSERT(previous <= p->arrivals);
-    ASSERT(count == sum->fenced);
+    ASSERT(count == sum->bare);
 }
 
 /* Calls that must not be forwarded are listed by term, and none survives into a later leadership. */
@@ -306,7 +307,7 @@ static void check_proposals(const struct node *n)
     check_sequence_numbers(p);
     check_local_session(n);
     check_session_cache(&n->sessions);
-    check_fenced_calls(p, &sum);
+    check_bare_calls(p, &sum);
     check_unforwarded_calls(n, &sum);
     check_forwarded_commands(n);
     check_leader_state(n);

@@ -16,11 +16,6 @@ struct keyed_pending {
     UT_hash_handle hh;
 };
 
-static bool is_fenced(const struct pending *x)
-{
-    return x->arrival != 0;
-}
-
 static struct pending **ring_slot(const struct proposals *p, uint64_t seq)
 {
     return &p->ring[seq & (p->ring_capacity - 1)];
@@ -98,8 +93,8 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
 {
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
-    if (is_fenced(x)) {
-        TAILQ_REMOVE(&p->fenced, x, fenced_link);
+    if (x->arrival != 0) {
+        TAILQ_REMOVE(&p->bare, x, bare_link);
     }
     if (x->leader_term != 0) {
         TAILQ_REMOVE(&p->unforwarded, x, unforwarded_link);
@@ -222,7 +217,7 @@ void pending_expire(struct node *n, struct pending *x, enum err err)
     }
     if (x != first) {
         chain_remove(x);
-    } else if (is_fenced(x)) { /* The fence of x must not decide the outcome of another call. */
+    } else if (x->is_fenced) { /* The fence of x must not decide the outcome of another call. */
         retry_duplicate(n, x);
     } else {
         hand_over_command(x);

@@ -40,7 +40,7 @@ void proposals_init(struct node *n)
     send_windows_init(&n->proposals.windows);
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
-    TAILQ_INIT(&n->proposals.fenced);
+    TAILQ_INIT(&n->proposals.bare);
     TAILQ_INIT(&n->proposals.unforwarded);
     STAILQ_INIT(&n->proposals.forwarded);
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
@@ -183,6 +183,7 @@ static struct pending *pending_new(const struct proposal *q)
     }
     x->kind = q->kind;
     x->batchable = q->batchable;
+    x->is_fenced = q->is_fenced;
     x->is_renewal = is_renewal(q);
     x->is_internal = q->user == NULL;
     x->machine_size = q->machine.size;
@@ -267,9 +268,9 @@ static void track_call(struct node *n, const struct proposal *q, struct pending 
     p->count++;
     p->renewals_count += x->is_renewal;
     p->bytes += x->counted_bytes;
-    if (q->is_fenced) {
+    if (q->is_fenced && !q->has_fence_key) {
         x->arrival = ++p->arrivals;
-        TAILQ_INSERT_TAIL(&p->fenced, x, fenced_link);
+        TAILQ_INSERT_TAIL(&p->bare, x, bare_link);
     }
     if (!q->forward) {
         x->leader_term = raft_current_term(n->raft);
@@ -361,9 +362,9 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
     node_request_round(n);
 }
 
-bool proposals_has_fenced_until(const struct node *n, uint64_t arrival)
+bool proposals_has_bare_until(const struct node *n, uint64_t arrival)
 {
-    const struct pending *x = TAILQ_FIRST(&n->proposals.fenced);
+    const struct pending *x = TAILQ_FIRST(&n->proposals.bare);
     const struct forwarded *f = STAILQ_FIRST(&n->proposals.forwarded);
     return (x != NULL && x->arrival <= arrival) || (f != NULL && f->arrival <= arrival);
 }
@@ -558,6 +559,29 @@ static void fail_unforwarded(struct node *n)
             const bool was_appended = find_sending_call(p, x)->sends > 0;
             pending_expire(n, x, was_appended ? ERR_OUTCOME_UNKNOWN : ERR_NOT_LEADER);
         }
+    }
+}
+
+/* Returns the error for a call that is withdrawn before it has sent its own command. */
+static enum err withdrawal_error(const struct proposals *p, const struct pending *x)
+{
+    /* Even a call that waits for its window may share its key with a call that has been sent. */
+    const struct pending *first = x->keyed ? pending_find(p, x->session, 0) : NULL;
+    return first != NULL && first->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_BUSY;
+}
+
+void proposals_fail_bare_backlog(struct node *n)
+{
+    struct proposals *p = &n->proposals;
+    struct pending *x = TAILQ_FIRST(&p->bare);
+    while (x != NULL) {
+        struct pending *next = TAILQ_NEXT(x, bare_link); /* Neither branch frees another call. */
+        if (x->slot.is_waiting) {
+            pending_reply_error(n, x, withdrawal_error(p, x));
+        } else if (x->previous_same_key != NULL) {
+            pending_expire(n, x, withdrawal_error(p, x));
+        }
+        x = next;
     }
 }
 

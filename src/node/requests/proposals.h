@@ -22,14 +22,15 @@ struct pending {
     TAILQ_ENTRY(pending) link; /* Link in the queued or sent list, or in a window. */
     /* Other calls with the same idempotency key. Only the first call is on a list. */
     struct pending *next_same_key, *previous_same_key;
-    TAILQ_ENTRY(pending) fenced_link;
-    uint64_t arrival; /* See proposals.arrivals; 0 if the command has no fence. */
+    TAILQ_ENTRY(pending) bare_link;
+    uint64_t arrival; /* See proposals.arrivals; 0 unless the fence is a bare token. */
     TAILQ_ENTRY(pending) unforwarded_link;
     raft_term leader_term; /* The only term in which it may be sent; 0 if it may be forwarded. */
     enum entry_kind kind;
     bool keyed;       /* session holds an idempotency key and seq is 0. */
     bool sent;        /* On the sent list. */
     bool batchable;   /* See struct proposal. */
+    bool is_fenced;   /* See struct proposal. */
     bool is_renewal;  /* A lease renewal, which a backlog of other commands must not affect. */
     bool is_internal; /* Proposed by a script or a peer, and not on behalf of a client. */
     uint8_t session[ENTRY_SESSION_BYTES];
@@ -94,8 +95,8 @@ struct proposals {
     struct pending_list queued; /* Waiting to be sent. */
     uint64_t delay_until_us;    /* End of the delay for batchable commands, or 0. */
     struct pending_list sent;   /* Appended or forwarded, oldest first. */
-    struct pending_list fenced; /* All calls with a fence, oldest first. */
-    uint64_t arrivals;          /* Counter that numbers the fenced and the forwarded commands. */
+    struct pending_list bare;   /* All calls with a bare token (tenures.h), oldest first. */
+    uint64_t arrivals;          /* Counter that numbers those calls and the forwarded commands. */
     struct pending_list unforwarded; /* All calls with a leader_term, oldest first. */
     struct wheel deadlines;
     uint32_t count;                  /* Number of pending calls. */
@@ -132,9 +133,10 @@ struct proposal {
     struct budget_account *account;        /* See struct node_caller. */
     const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
-    bool forward;   /* If false, the call fails as soon as this node is not the leader. */
-    bool is_fenced; /* The command has a fence, so barriers wait for it (tenures.h). */
-    bool batchable; /* May be delayed to share a disk write. */
+    bool forward;       /* If false, the call fails as soon as this node is not the leader. */
+    bool is_fenced;     /* The command has a fence. */
+    bool has_fence_key; /* That fence names a tenure, a lock or a singleton. */
+    bool batchable;     /* May be delayed to share a disk write. */
     node_reply_fn reply;
     void *ctx;
 };
@@ -150,9 +152,12 @@ void proposals_add(struct node *n, const struct proposal *q);
 void proposals_admit_waiting(struct node *n);
 /* Queues an encoded entry on the leader. from is the forwarding node. */
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body);
-/* Returns true if a command that may have a fence, and whose number is at most `arrival`, may still
- * be appended. */
-bool proposals_has_fenced_until(const struct node *n, uint64_t arrival);
+/* Returns true if a command that may have a bare token, and whose number is at most `arrival`, may
+ * still be appended. */
+bool proposals_has_bare_until(const struct node *n, uint64_t arrival);
+/* Fails the calls with a bare token that wait for their window or behind a call with the same
+ * idempotency key. Their error is OUTCOME_UNKNOWN if such a call has been sent, and else BUSY. */
+void proposals_fail_bare_backlog(struct node *n);
 /* Fails all pending commands because the node is stuck. */
 void proposals_on_stuck(struct node *n);
 /* Handles the leader's rejection of a forwarded command. */

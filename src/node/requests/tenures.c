@@ -14,18 +14,22 @@ void tenures_close(struct node *n)
 
 /* ---- Barriers -------------------------------------------------------------------------------- */
 
-struct tenure_barrier tenure_barrier_begin(const struct node *n)
+struct tenure_barrier tenure_barrier_begin(struct node *n)
 {
+    /* A report can arrive after the leadership has ended. Its barrier then protects nothing. */
+    if (node_is_leader(n)) {
+        proposals_fail_bare_backlog(n);
+    }
     return (struct tenure_barrier){.arrival = n->proposals.arrivals};
 }
 
 bool tenure_barrier_poll(const struct node *n, struct tenure_barrier *barrier)
 {
     if (barrier->index == 0) {
-        if (proposals_has_fenced_until(n, barrier->arrival)) {
+        if (proposals_has_bare_until(n, barrier->arrival)) {
             return false;
         }
-        /* Forwarded and timed-out commands can still be in the log. */
+        /* Forwarded and timed-out commands, and those with a fence key, can be in the log. */
         barrier->index = raft_last_index(n->raft);
     }
     return n->apply.last_applied >= barrier->index;
