@@ -78,6 +78,7 @@ struct node {
     struct node_ports ports;
 
     struct raft *raft;
+    uint64_t previous_lease_us; /* See promise_file.h. 0: unknown */
     struct store *store;
     struct state *state;
     struct machines *machines;

@@ -35,6 +35,21 @@ void lease_void_promise(struct raft *r)
     outbox_note(r, RAFT_NOTE_PROMISE_VOIDED);
 }
 
+bool raft_may_have_promised(const struct raft_boot *boot)
+{
+    return boot->term > 0; /* A promise is acknowledged only after the leader's term is durable. */
+}
+
+uint64_t raft_quiet_period_us(const struct raft_options *o, uint64_t previous_lease_us)
+{
+    /* The leader chose the duration of the promise. While the nodes restart one by one with another
+     * setting, the leader has either the previous or the present value. */
+    uint64_t longest_us = max_u64(o->lease_us, previous_lease_us);
+    /* The drift counts twice, because the leader's clock may be slow while this one is fast. */
+    uint64_t drift_us = longest_us * o->drift_permille / 1000;
+    return longest_us + 2 * drift_us;
+}
+
 /* ---- Exit proofs ----------------------------------------------------------------------------- */
 
 static bool is_incarnation_known(const struct raft_incarnation *incarnation)

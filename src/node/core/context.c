@@ -28,13 +28,10 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
     membership_to_raft(&n->members.stack[0].members, &boot.members);
     struct guardian_page *page = n->ports.page;
     bool is_intact = guardian_page_read_promise(page, &boot.promise);
-    /* A promise is acknowledged only after the leader's term is durable. */
-    bool may_have_promised = !recovered->fresh && recovered->term > 0;
+    bool may_have_promised = !recovered->fresh && raft_may_have_promised(&boot);
     if ((page->guardian_is_new && may_have_promised) || !is_intact) {
-        /* Earlier promises are unknown, so wait until the longest possible one has expired. The
-         * drift counts twice, because the leader's clock may be slow while this one is fast. */
-        uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
-        page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
+        /* Earlier promises are unknown, so wait until the longest possible one has expired. */
+        page->quiet_until_us = boot.now_us + raft_quiet_period_us(&options, n->previous_lease_us);
     }
     boot.quiet_until_us = page->quiet_until_us;
     n->raft = raft_new(&options, &boot);

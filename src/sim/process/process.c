@@ -300,6 +300,14 @@ void sim_process_disable_bootstrap(struct sim_process *p)
     p->options.node.members.count = 0;
 }
 
+void sim_process_set_election_timeout(struct sim_process *p, uint64_t min_us, uint64_t max_us)
+{
+    struct raft_options *raft = &p->options.node.raft;
+    raft->election_min_us = min_us;
+    raft->election_max_us = max_us;
+    raft->lease_us = min_us;
+}
+
 void sim_process_crash_in_recovery(struct sim_process *p, uint64_t operations)
 {
     p->recovery_operations = operations;

@@ -144,6 +144,8 @@ void sim_process_after_event(struct sim_process *p);
 void sim_process_wipe(struct sim_process *p);
 /* Clears the bootstrap member list, so that the node waits for an invitation. */
 void sim_process_disable_bootstrap(struct sim_process *p);
+/* Changes the range of the election timeout, with effect from the next start of the node. */
+void sim_process_set_election_timeout(struct sim_process *p, uint64_t min_us, uint64_t max_us);
 /* Reschedules timers after a clock change. */
 void sim_process_clock_changed(struct sim_process *p);
 /* Resends the last exit proof. Returns false if there is none. */

@@ -47,8 +47,8 @@ KINDS = {
     ),
     "scripts' copies": Kind(f"files/queues/{COPY}* files/{COPY}service-*", HARMLESS, HARMLESS),
     "conveniences": Kind(
-        """lock watermark addresses names crashes removed wal/*.spare snapshot/changes files/.mk-history
-        files/.mk-running files/.mk-exits files/.mk-failure-output
+        """lock watermark addresses names promise crashes removed wal/*.spare snapshot/changes
+        files/.mk-history files/.mk-running files/.mk-exits files/.mk-failure-output
         files/.mk-witness files/.mk-app-crashes files/.mk-trace/* files/.mk-output/*.app files/.mk-output/*/*""",
         HARMLESS,
         HARMLESS,
