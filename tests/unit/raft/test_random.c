@@ -957,7 +957,7 @@ struct world *world_new(uint64_t seed)
     for (raft_id id = 1; id <= w->nodes_count; id++) {
         struct world_node *n = &w->nodes[id];
         n->id = id;
-        n->clock_permille = rng_range(&w->rng, 950, 1051);
+        n->clock_permille = rng_range(&w->rng, 900, 1101);
         start_node(w, n, 0);
     }
     return w;
