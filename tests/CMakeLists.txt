@@ -108,7 +108,8 @@ file(STRINGS scenarios/subjects.txt scenario_directories)
 list(TRANSFORM scenario_directories PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/scenarios/)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS scenarios/subjects.txt)
 
-foreach(part history fuzz bench real interop systemd vm traces types scenarios swarm mutate release lint)
+foreach(part history fuzz bench real interop systemd vm traces model types scenarios
+             swarm mutate release lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()
