@@ -268,6 +268,8 @@ def target_of(test):
         return "swarm"
     if test.startswith(("scenario/", "real/")):
         return "moonkeeper"
+    if test.startswith("model/"):
+        return "raft_model"
     kind, _, rest = test.partition("/")
     return "raft_traces" if kind == "traces" else test.replace("/", "_")
 
