@@ -41,6 +41,8 @@ Usage: ./do COMMAND
       --operations      Check instead cron, worker, tasks and their commands under faults
       --changes         Check instead deployments, rollbacks and membership changes
       --scripts         Check instead the guarantees of generated scripts
+  model                 Check the Raft core in all states within the long bounds; takes minutes
+      NAME=NUMBER...    Use these bounds instead; ./do model help lists the names
   endurance [--for 10m] Run workloads on three systemd hosts under random faults; requires root
       --seed N          Repeat a sequence of faults
   endurance --aging     Compress a busy year, and check that the use of resources levels off
@@ -431,6 +433,22 @@ do_swarm() {
     exec build-bench/$program "$@"
 }
 
+do_model() {
+    # shellcheck disable=SC2086
+    install_packages $build_packages $test_packages
+    build_preset release -DMK_TESTS=ON
+    cmake --build build --parallel "$(jobs)" --target raft_model >&2
+    [ $# -eq 0 ] || exec build/tests/model/raft_model "$@"
+    failed=0
+    while read -r name arguments; do
+        case $name in '' | '#'*) continue ;; esac
+        echo "$name: $arguments"
+        # shellcheck disable=SC2086 # a list of words
+        build/tests/model/raft_model $arguments || failed=$((failed + 1))
+    done <tests/model/long.txt
+    [ "$failed" -eq 0 ]
+}
+
 do_endurance() {
     # shellcheck disable=SC2086
     install_packages $test_packages
@@ -562,6 +580,7 @@ format) do_format "$@" ;;
 lint) do_lint "$@" ;;
 bench) do_bench "$@" ;;
 swarm) do_swarm "$@" ;;
+model) do_model "$@" ;;
 endurance) do_endurance "$@" ;;
 mutate) do_mutate "$@" ;;
 fuzz) do_fuzz "$@" ;;
