@@ -22,6 +22,7 @@ local IS_BEHIND = {
 ---@field client string Client address, or "" if it is unknown.
 ---@field voter boolean?
 ---@field status table? Nil if the member is unreachable.
+---@field err table? Error of the first request for that status.
 ---@field endpoint string? Endpoint of the contacted node, if requests go there instead of to `client`.
 ---@field is_relayed boolean? True if the member has replied only through the contacted node.
 
@@ -56,7 +57,8 @@ local function fetch_node(member, contacted)
     node.endpoint = cli.last_endpoint()
     return node
   end
-  local status = survey.ask(node, "status")
+  local status, err = survey.ask(node, "status")
+  node.err = err
   if status and status.id == node.id and status.cluster == contacted.cluster then
     node.status = status
   elseif not cli.local_socket() then -- With the local socket, the first request was already relayed.

@@ -623,7 +623,7 @@ n1, n2 run no apps. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
 $ apps hooks
-error (unreachable): cannot read the hooks of n2
+error (unreachable): n2: timeout
 exit 1
 ]]
 end)

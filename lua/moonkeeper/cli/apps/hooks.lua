@@ -58,7 +58,10 @@ local function list()
   local cluster = survey.collect_settled()
   local has_gaps = survey.note_gaps(cluster)
   for _, node in ipairs(cluster.nodes) do
-    local hooks = node.status and survey.ask(node, "hooks")
+    local hooks, err = nil, node.err
+    if node.status then
+      hooks, err = survey.ask(node, "hooks")
+    end
     if hooks then
       for _, hook in ipairs(hooks) do
         rows[#rows + 1] = to_row(node.id, hook)
@@ -66,7 +69,8 @@ local function list()
       statuses[#statuses + 1] = node.status
     else
       has_gaps = true
-      exit_code = cli.print_error("unreachable", "cannot read the hooks of " .. node.id)
+      local cause = err and err.message or "cannot reach it"
+      exit_code = cli.print_error("unreachable", ("%s: %s"):format(node.id, cause))
     end
   end
   if #rows > 0 then
