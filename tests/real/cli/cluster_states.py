@@ -30,6 +30,7 @@ from subcommands import list_missing_fields, list_missing_subcommands  # noqa: E
 TIMEOUT = 30
 SHORT_TIMEOUT = 3  # for the states in which a command waits in vain
 OVERRUN = 1.4  # Part of --timeout that a command may take. Waiting twice takes at least 1.5.
+TIMINGS = 3
 CROWD = 56  # Commands that run at once. The local socket accepts 64 connections.
 SLEEP = 'argv = { "sleep", "600" }'
 FILES = {
@@ -351,9 +352,13 @@ class States(unittest.TestCase):
             with self.subTest(row.command, output=output, by_socket=client is self.socket):
                 self.check_format(row, output, result)
                 self.check_result(state, row, result)
-                # The crowd of commands can delay one of them, so a slow one is timed on its own.
-                if result.seconds > OVERRUN * state.timeout:
-                    self.assertLess(run(case).seconds, OVERRUN * state.timeout)
+                # A second wait lengthens every run, whereas a busy host delays only some. A slow
+                # command is therefore timed again, without the crowd.
+                seconds = result.seconds
+                for _ in range(TIMINGS):
+                    if seconds >= OVERRUN * state.timeout:
+                        seconds = run(case).seconds
+                self.assertLess(seconds, OVERRUN * state.timeout)
 
     def list_clients(self, state):
         return self.socket, (self.poller if state is NO_LEADER else self.admin)
