@@ -45,7 +45,7 @@ void divergence_on_detected(struct node *n)
         n->divergence.repaired_index = 0;
         marker_set(&n->divergence.stage, DIVERGENCE_DETECTED);
         for (uint32_t i = 0; i < n->peers.links_count; i++) {
-            peers_stop_snapshot(n, n->peers.links[i]);
+            snapshot_send_stop(n, &n->peers.links[i]->stream);
         }
         quarantine_review(n);
         node_request_round(n);

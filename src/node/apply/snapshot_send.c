@@ -47,6 +47,34 @@ static bool has_queued_chunks(const struct node *n, struct snapshot_stream *s)
            transport_is_congested(n->ports.transport, stream_link(s)->id);
 }
 
+/* ---- Releasing the snapshot ------------------------------------------------------------------ */
+
+/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
+ * its callback completes the release. */
+static void release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+{
+    s->restart_us = restart_us;
+    s->due_us = restart_us;
+    s->releasing = s->reading;
+    if (s->reading) {
+        return;
+    }
+    slice_close(&s->chunk.bytes);
+    if (s->held != NULL) {
+        store_unpin(n->store, s->held);
+        s->held = NULL;
+    }
+    s->stored_bytes = 0;
+    s->next_bytes = 0;
+    s->backing_off = false;
+}
+
+void snapshot_send_stop(struct node *n, struct snapshot_stream *s)
+{
+    s->active = false;
+    release_snapshot(n, s, 0);
+}
+
 /* ---- chunks --------------------------------------------------------------------------------- */
 
 static void fill_window(struct node *n, struct snapshot_stream *s);
@@ -75,7 +103,7 @@ static void send_chunk(struct node *n, struct snapshot_stream *s)
     n->peers.chunk = (struct bytes){0};
     slice_close(&s->chunk.bytes);
     if (n->turn_result != ERR_OK) {
-        peers_stop_snapshot(n, link); /* Leadership was lost, or the peer has caught up. */
+        snapshot_send_stop(n, s); /* Leadership was lost, or the peer has caught up. */
     }
 }
 
@@ -86,14 +114,14 @@ static void on_read_done(struct store_read_chunk *chunk)
     struct node *n = chunk->ctx;
     s->reading = false;
     if (s->releasing) {
-        peers_release_snapshot(n, s, s->restart_us);
+        release_snapshot(n, s, s->restart_us);
         return;
     }
     if (chunk->err != ERR_OK) {
         log_warn(n->ports.log, "cannot read snapshot for follower",
                  log_text("peer", members_name(n, stream_link(s)->id)),
                  log_text("reason", chunk->errmsg.text));
-        peers_release_snapshot(n, s, node_now(n) + backoff_us(n, s));
+        release_snapshot(n, s, node_now(n) + backoff_us(n, s));
         s->restarts++;
         return;
     }
@@ -165,7 +193,7 @@ void snapshot_send_needed(struct node *n, raft_id peer)
     }
     s->active = true;
     s->restarts = 0;
-    peers_release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
+    release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
     node_request_round(n);
 }
 
@@ -176,7 +204,7 @@ static void on_installed(struct node *n, struct peer_link *link)
              log_text("peer", members_name(n, link->id)), log_u64("index", s->held->last.index),
              log_u64("took_ms", (node_now(n) - s->start_us) / 1000));
     hook_events_snapshot(n, "sent", s->held, link->id);
-    peers_stop_snapshot(n, link);
+    snapshot_send_stop(n, s);
 }
 
 /* Records the peer's progress, which may exceed the bytes sent if it resumed an earlier
@@ -203,7 +231,7 @@ static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t
     }
     /* Without its snapshot, the stream starts again at restart_us with the newest one. */
     if (!is_current || s->backing_off) {
-        peers_release_snapshot(n, s, restart_us);
+        release_snapshot(n, s, restart_us);
     }
     s->sent_last = false;
 }
@@ -301,7 +329,7 @@ void snapshot_send_leader_changed(struct node *n)
         return; /* Keep transfers started in this term. */
     }
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
-        peers_stop_snapshot(n, n->peers.links[i]);
+        snapshot_send_stop(n, &n->peers.links[i]->stream);
     }
 }
 
@@ -310,7 +338,7 @@ void snapshot_send_newer(struct node *n)
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         struct peer_link *link = n->peers.links[i];
         if (link->stream.active && !link->up) {
-            peers_release_snapshot(n, &link->stream, node_now(n));
+            release_snapshot(n, &link->stream, node_now(n));
         }
     }
 }

@@ -113,6 +113,8 @@ struct snapshot_stream {
 void snapshot_send_needed(struct node *n, raft_id peer);
 /* Must be called for each received message, after the core has processed it. */
 void snapshot_send_on_message(struct node *n, const struct raft_message *m);
+/* Ends the transfer, if any. A read in progress delays the release of the snapshot. */
+void snapshot_send_stop(struct node *n, struct snapshot_stream *s);
 void snapshot_send_link_up(struct node *n, raft_id peer);
 /* Stops all transfers if this node is no longer the leader. */
 void snapshot_send_leader_changed(struct node *n);

@@ -129,7 +129,7 @@ static void drop_former_links(struct node *n, const struct peer_set *set)
         if (peer_set_contains(set, link->id)) {
             continue;
         }
-        peers_stop_snapshot(n, link);
+        snapshot_send_stop(n, &link->stream);
         link->up = false; /* The transport reports no link-down event for removed peers. */
         if (!link->reading && !link->stream.reading) {
             free_link(link);
@@ -186,30 +186,4 @@ const char *node_leader_http_address(struct node *n)
 {
     const char *address = peers_http_address(n, raft_leader(n->raft));
     return address[0] != 0 ? address : NULL;
-}
-
-/* ---- Releasing a snapshot stream ------------------------------------------------------------- */
-
-void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
-{
-    s->restart_us = restart_us;
-    s->due_us = restart_us;
-    s->releasing = s->reading;
-    if (s->reading) {
-        return;
-    }
-    slice_close(&s->chunk.bytes);
-    if (s->held != NULL) {
-        store_unpin(n->store, s->held);
-        s->held = NULL;
-    }
-    s->stored_bytes = 0;
-    s->next_bytes = 0;
-    s->backing_off = false;
-}
-
-void peers_stop_snapshot(struct node *n, struct peer_link *link)
-{
-    link->stream.active = false;
-    peers_release_snapshot(n, &link->stream, 0);
 }

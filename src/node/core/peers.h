@@ -86,10 +86,5 @@ const char *peers_client_address(struct node *n, raft_id id);
 const char *peers_http_address(struct node *n, raft_id id);
 /* Returns true if this node still needs to contact initial member i. */
 bool peers_needs_initial_member(const struct node *n, uint32_t i);
-/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
- * its callback completes the release. */
-void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us);
-/* Releases the snapshot without scheduling a restart. */
-void peers_stop_snapshot(struct node *n, struct peer_link *link);
 
 #endif
