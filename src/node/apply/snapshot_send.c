@@ -3,6 +3,8 @@
  * Each reply carries the offset that the follower has stored. A higher offset than before advances
  * the window. Any other offset, or a timeout, rewinds the stream. If the follower discards stored
  * data more than once, the stream backs off exponentially. */
+#include "base/assert.h"
+#include "base/lifecycle.h"
 #include "base/min.h"
 #include "node/node_internal.h"
 
@@ -47,18 +49,43 @@ static bool has_queued_chunks(const struct node *n, struct snapshot_stream *s)
            transport_is_congested(n->ports.transport, stream_link(s)->id);
 }
 
-/* ---- Releasing the snapshot ------------------------------------------------------------------ */
+/* ---- States ---------------------------------------------------------------------------------- */
 
-/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
- * its callback completes the release. */
-static void release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+static void set_state(struct snapshot_stream *s, enum snapshot_stream_state state)
 {
-    s->restart_us = restart_us;
-    s->due_us = restart_us;
-    s->releasing = s->reading;
-    if (s->reading) {
-        return;
-    }
+    /* A transfer can be stopped or restarted at any time. */
+    enum {
+        TO_RELEASE =
+            TO(STREAM_IDLE) | TO(STREAM_SCHEDULED) | TO(STREAM_STOPPING) | TO(STREAM_RESTARTING)
+    };
+    static const uint32_t successors[] = {
+        [STREAM_IDLE] = TO(STREAM_SCHEDULED),
+        [STREAM_SCHEDULED] = TO(STREAM_PROBING) | TO(STREAM_IDLE),
+        [STREAM_PROBING] = TO(STREAM_SENDING) | TO(STREAM_BACKING_OFF) | TO_RELEASE,
+        [STREAM_SENDING] = TO(STREAM_PROBING) | TO_RELEASE,
+        [STREAM_BACKING_OFF] = TO(STREAM_PROBING) | TO(STREAM_SENDING) | TO_RELEASE,
+        [STREAM_RESTARTING] = TO(STREAM_SCHEDULED) | TO(STREAM_STOPPING),
+        [STREAM_STOPPING] = TO(STREAM_IDLE) | TO(STREAM_RESTARTING),
+    };
+    ASSERT(lifecycle_allows(successors, s->state, state));
+    s->state = state;
+}
+
+/* Returns true if the peer needs a snapshot. */
+static bool is_needed(const struct snapshot_stream *s)
+{
+    return s->state != STREAM_IDLE && s->state != STREAM_STOPPING;
+}
+
+/* Returns true if the stream may send chunks now. */
+static bool can_send(const struct snapshot_stream *s)
+{
+    return s->state == STREAM_PROBING || s->state == STREAM_SENDING;
+}
+
+static void release_snapshot(struct node *n, struct snapshot_stream *s)
+{
+    ASSERT(!s->reading);
     slice_close(&s->chunk.bytes);
     if (s->held != NULL) {
         store_unpin(n->store, s->held);
@@ -66,13 +93,29 @@ static void release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t
     }
     s->stored_bytes = 0;
     s->next_bytes = 0;
-    s->backing_off = false;
+}
+
+/* Abandons the transfer, if any, and starts one with the newest snapshot at restart_us. */
+static void schedule_transfer(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+{
+    s->due_us = restart_us;
+    if (s->reading) {
+        s->restart_us = restart_us;
+        set_state(s, STREAM_RESTARTING);
+    } else {
+        release_snapshot(n, s);
+        set_state(s, STREAM_SCHEDULED);
+    }
 }
 
 void snapshot_send_stop(struct node *n, struct snapshot_stream *s)
 {
-    s->active = false;
-    release_snapshot(n, s, 0);
+    if (s->reading) {
+        set_state(s, STREAM_STOPPING);
+    } else {
+        release_snapshot(n, s);
+        set_state(s, STREAM_IDLE);
+    }
 }
 
 /* ---- chunks --------------------------------------------------------------------------------- */
@@ -113,19 +156,23 @@ static void on_read_done(struct store_read_chunk *chunk)
         (struct snapshot_stream *)((char *)chunk - offsetof(struct snapshot_stream, chunk));
     struct node *n = chunk->ctx;
     s->reading = false;
-    if (s->releasing) {
-        release_snapshot(n, s, s->restart_us);
+    if (s->state == STREAM_STOPPING) {
+        snapshot_send_stop(n, s);
+        return;
+    }
+    if (s->state == STREAM_RESTARTING) {
+        schedule_transfer(n, s, s->restart_us);
         return;
     }
     if (chunk->err != ERR_OK) {
         log_warn(n->ports.log, "cannot read snapshot for follower",
                  log_text("peer", members_name(n, stream_link(s)->id)),
                  log_text("reason", chunk->errmsg.text));
-        release_snapshot(n, s, node_now(n) + backoff_us(n, s));
+        schedule_transfer(n, s, node_now(n) + backoff_us(n, s));
         s->restarts++;
         return;
     }
-    if (chunk->offset_bytes == s->next_bytes && !s->backing_off) {
+    if (chunk->offset_bytes == s->next_bytes && can_send(s)) {
         send_chunk(n, s);
     } else {
         slice_close(&chunk->bytes); /* The stream position changed during the read. */
@@ -136,10 +183,11 @@ static void on_read_done(struct store_read_chunk *chunk)
 /* Starts reading the next chunk if the window has room. on_read_done() sends it and continues. */
 static void fill_window(struct node *n, struct snapshot_stream *s)
 {
-    if (s->held == NULL || s->reading || s->backing_off || !stream_link(s)->up) {
+    if (!can_send(s) || s->reading || !stream_link(s)->up) {
         return;
     }
-    uint64_t window_bytes = (s->probing ? 1 : WINDOW_CHUNKS) * (uint64_t)chunk_bytes(n);
+    const uint64_t window_chunks = s->state == STREAM_PROBING ? 1 : WINDOW_CHUNKS;
+    const uint64_t window_bytes = window_chunks * chunk_bytes(n);
     if (s->next_bytes == s->held->bytes || s->next_bytes - s->stored_bytes >= window_bytes) {
         return;
     }
@@ -157,8 +205,7 @@ static void resume_at(struct node *n, struct snapshot_stream *s, uint64_t offset
 {
     s->stored_bytes = offset_bytes;
     s->next_bytes = offset_bytes;
-    s->probing = true;
-    s->backing_off = false;
+    set_state(s, STREAM_PROBING);
     s->moved_us = node_now(n);
     s->due_us = s->moved_us + reply_timeout_us(n);
 }
@@ -188,12 +235,11 @@ void snapshot_send_needed(struct node *n, raft_id peer)
         return;
     }
     struct snapshot_stream *s = &link->stream;
-    if (s->active && s->held != NULL && s->held == store_snapshot(n->store)) {
+    if (is_needed(s) && s->held != NULL && s->held == store_snapshot(n->store)) {
         return; /* Already being sent. */
     }
-    s->active = true;
     s->restarts = 0;
-    release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
+    schedule_transfer(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
     node_request_round(n);
 }
 
@@ -215,8 +261,7 @@ static void advance_stream(struct node *n, struct snapshot_stream *s, uint64_t o
     if (s->next_bytes < offset_bytes) {
         s->next_bytes = offset_bytes;
     }
-    s->probing = false;
-    s->backing_off = false;
+    set_state(s, STREAM_SENDING);
     s->moved_us = node_now(n);
     s->due_us = s->moved_us + reply_timeout_us(n);
 }
@@ -230,8 +275,8 @@ static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t
         repair_request_scrub(n);
     }
     /* Without its snapshot, the stream starts again at restart_us with the newest one. */
-    if (!is_current || s->backing_off) {
-        release_snapshot(n, s, restart_us);
+    if (!is_current || s->state == STREAM_BACKING_OFF) {
+        schedule_transfer(n, s, restart_us);
     }
     s->sent_last = false;
 }
@@ -251,7 +296,7 @@ static void rewind_stream(struct node *n, struct snapshot_stream *s, uint64_t of
     uint64_t retry_us = s->moved_us + backoff_us(n, s);
     s->restarts++;
     if (s->restarts > 1) {
-        s->backing_off = true;
+        set_state(s, STREAM_BACKING_OFF);
         s->due_us = retry_us;
     }
     if (offset_bytes == 0) {
@@ -259,10 +304,11 @@ static void rewind_stream(struct node *n, struct snapshot_stream *s, uint64_t of
     }
 }
 
-static bool is_sending(const struct snapshot_stream *s, struct raft_pos last)
+/* Returns true if a reply about this snapshot concerns the current transfer. */
+static bool is_transferring(const struct snapshot_stream *s, struct raft_pos last)
 {
-    return s->active && s->held != NULL && !s->releasing && s->held->last.index == last.index &&
-           s->held->last.term == last.term;
+    const bool is_under_way = can_send(s) || s->state == STREAM_BACKING_OFF;
+    return is_under_way && s->held->last.index == last.index && s->held->last.term == last.term;
 }
 
 void snapshot_send_on_message(struct node *n, const struct raft_message *m)
@@ -273,7 +319,7 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
     }
     struct peer_link *link = peers_find(n, m->from);
     const struct raft_install_snapshot_reply *reply = &m->install_snapshot_reply;
-    if (link == NULL || !is_sending(&link->stream, reply->last)) {
+    if (link == NULL || !is_transferring(&link->stream, reply->last)) {
         return;
     }
     struct snapshot_stream *s = &link->stream;
@@ -302,11 +348,11 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
 static void on_timeout(struct node *n, struct snapshot_stream *s)
 {
     struct peer_link *link = stream_link(s);
-    const bool must_wait =
-        !link->up || s->releasing || has_queued_chunks(n, s) || divergence_affects_snapshot(n);
+    const bool must_wait = !link->up || s->state == STREAM_RESTARTING || has_queued_chunks(n, s) ||
+                           divergence_affects_snapshot(n);
     if (must_wait) {
         s->due_us = node_now(n) + reply_timeout_us(n);
-    } else if (s->held == NULL) {
+    } else if (s->state == STREAM_SCHEDULED) {
         start_transfer(n, s);
     } else {
         resume_at(n, s, s->stored_bytes);
@@ -317,7 +363,7 @@ static void on_timeout(struct node *n, struct snapshot_stream *s)
 void snapshot_send_link_up(struct node *n, raft_id peer)
 {
     struct peer_link *link = peers_find(n, peer);
-    if (link != NULL && link->stream.active) {
+    if (link != NULL && is_needed(&link->stream)) {
         link->stream.due_us = node_now(n);
         node_request_round(n);
     }
@@ -337,8 +383,8 @@ void snapshot_send_newer(struct node *n)
 {
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         struct peer_link *link = n->peers.links[i];
-        if (link->stream.active && !link->up) {
-            release_snapshot(n, &link->stream, node_now(n));
+        if (is_needed(&link->stream) && !link->up) {
+            schedule_transfer(n, &link->stream, node_now(n));
         }
     }
 }
@@ -347,7 +393,7 @@ void snapshot_send_tick(struct node *n, uint64_t now_us)
 {
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         struct snapshot_stream *s = &n->peers.links[i]->stream;
-        if (s->active && now_us >= s->due_us) {
+        if (is_needed(s) && now_us >= s->due_us) {
             on_timeout(n, s);
         }
     }
@@ -358,7 +404,7 @@ uint64_t snapshot_send_deadline(const struct node *n)
     uint64_t at = UINT64_MAX;
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         const struct snapshot_stream *s = &n->peers.links[i]->stream;
-        if (s->active && s->due_us < at) {
+        if (is_needed(s) && s->due_us < at) {
             at = s->due_us;
         }
     }

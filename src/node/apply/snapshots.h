@@ -86,27 +86,34 @@ void snapshot_compact(struct node *n);
 
 /* ---- snapshot_send.c ---- */
 
+enum snapshot_stream_state {
+    STREAM_IDLE,        /* The peer needs no snapshot. */
+    STREAM_SCHEDULED,   /* The transfer starts at due_us. */
+    STREAM_PROBING,     /* Sends one chunk at a time until the peer confirms the offset. */
+    STREAM_SENDING,     /* Keeps the window full. */
+    STREAM_BACKING_OFF, /* Probes again at due_us. */
+    STREAM_RESTARTING,  /* Waits for the read to end, and is then scheduled for restart_us. */
+    STREAM_STOPPING,    /* Waits for the read to end, and is then idle. */
+};
+
 /* Snapshot transfer to one peer. The window is small so that heartbeats are not delayed. The first
  * chunk is a probe, because the peer may be able to resume an earlier transfer.
  *
  * Invariant: 0 <= stored_bytes <= next_bytes <= held->bytes. */
 struct snapshot_stream {
-    bool active;                       /* the peer needs a snapshot */
-    const struct store_snapshot *held; /* Snapshot being sent, or NULL. */
+    enum snapshot_stream_state state;
+    const struct store_snapshot *held; /* Pinned snapshot; NULL if idle or scheduled. */
     uint64_t stored_bytes;             /* Bytes acknowledged by the peer. */
     uint64_t next_bytes;               /* Next offset to send. */
-    bool sent_last;                    /* the last chunk was sent */
-    bool probing;                      /* Send one chunk at a time until the offset is confirmed. */
-    bool backing_off;                  /* Backing off until due_us. */
+    bool sent_last;                    /* The last chunk was sent. */
     uint32_t restarts;                 /* Times the peer discarded the transfer. */
     uint64_t start_us;                 /* For logging. */
     uint64_t moved_us; /* Time when stored_bytes was set. Older replies cannot rewind the stream. */
     uint64_t due_us;   /* Time of the next start or retransmission. */
 
     struct store_read_chunk chunk; /* Chunk being read from disk. */
-    bool reading;                  /* That read is in progress. */
-    bool releasing;                /* Release held when the read completes. */
-    uint64_t restart_us;           /* Restart time after the release. */
+    bool reading;                  /* That read is in progress, so held must stay pinned. */
+    uint64_t restart_us;           /* See STREAM_RESTARTING. */
 };
 
 /* Schedules a transfer requested by the core. Called during a turn. */
