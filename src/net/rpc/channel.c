@@ -12,6 +12,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/lifecycle.h"
 #include "net/socket.h"
 #include "wire/rpc.h"
 
@@ -26,15 +27,20 @@ struct pending_call {
     struct loop_timer *timeout; /* NULL: none */
 };
 
+enum channel_state {
+    CHANNEL_CONNECTING,
+    CHANNEL_CONNECTED,
+    CHANNEL_FAILING, /* The socket has failed, and on_broken() has yet to be called. */
+    CHANNEL_BROKEN,  /* The failure has been reported. Every further call fails. */
+    CHANNEL_CLOSED,  /* The owner has closed the channel, which is freed when no longer busy. */
+};
+
 struct rpc_channel {
     struct loop *loop;
     struct rpc_channel_callbacks callbacks;
-    int fd;                  /* -1 once the channel is broken */
-    bool connected;          /* connect() has succeeded; remains set after a failure */
-    bool broken;             /* the socket has failed or was closed, so every further call fails */
-    bool has_reported_break; /* on_broken() was called */
-    bool closed;             /* closed by the owner; freed when no longer busy */
-    uint32_t busy;           /* depth of running callbacks, which may close the channel */
+    enum channel_state state;
+    int fd;        /* -1 unless the channel is open */
+    uint32_t busy; /* depth of running callbacks, which may close the channel */
     struct event *readable;
     struct event *writable;
     struct loop_timer *failure_timer; /* reports a failure from the loop, outside of API calls */
@@ -44,11 +50,29 @@ struct rpc_channel {
     TAILQ_HEAD(, pending_call) calls;
 };
 
+static void set_state(struct rpc_channel *c, enum channel_state state)
+{
+    static const uint32_t successors[] = {
+        [CHANNEL_CONNECTING] = TO(CHANNEL_CONNECTED) | TO(CHANNEL_FAILING) | TO(CHANNEL_CLOSED),
+        [CHANNEL_CONNECTED] = TO(CHANNEL_FAILING) | TO(CHANNEL_CLOSED),
+        [CHANNEL_FAILING] = TO(CHANNEL_BROKEN) | TO(CHANNEL_CLOSED),
+        [CHANNEL_BROKEN] = TO(CHANNEL_CLOSED),
+        [CHANNEL_CLOSED] = 0,
+    };
+    ASSERT(lifecycle_allows(successors, c->state, state));
+    c->state = state;
+}
+
+static bool is_open(const struct rpc_channel *c)
+{
+    return c->state == CHANNEL_CONNECTING || c->state == CHANNEL_CONNECTED;
+}
+
 /* ---- closing --------------------------------------------------------------------------------- */
 
 static void free_if_unused(struct rpc_channel *c)
 {
-    if (!c->closed || c->busy > 0) {
+    if (c->state != CHANNEL_CLOSED || c->busy > 0) {
         return;
     }
     ASSERT(TAILQ_EMPTY(&c->calls));
@@ -75,7 +99,6 @@ static void disconnect(struct rpc_channel *c)
         close(c->fd);
         c->fd = -1;
     }
-    c->broken = true;
     const struct rpc_reply gone = {.err = ERR_UNREACHABLE, .message = "connection lost"};
     /* Fail only the current calls, because callbacks may keep adding new ones. The failure timer
      * takes care of those. */
@@ -90,11 +113,16 @@ static void disconnect(struct rpc_channel *c)
 /* Disconnects, and tells the owner unless that was done before. May free the channel. */
 static void fail_channel(struct rpc_channel *c)
 {
+    if (is_open(c)) {
+        set_state(c, CHANNEL_FAILING);
+    }
     c->busy++;
     disconnect(c);
-    if (!c->closed && !c->has_reported_break && c->callbacks.on_broken != NULL) {
-        c->has_reported_break = true;
-        c->callbacks.on_broken(c->callbacks.ctx);
+    if (c->state == CHANNEL_FAILING) { /* The callback of a call may have closed the channel. */
+        set_state(c, CHANNEL_BROKEN);
+        if (c->callbacks.on_broken != NULL) {
+            c->callbacks.on_broken(c->callbacks.ctx);
+        }
     }
     c->busy--;
     free_if_unused(c);
@@ -105,7 +133,7 @@ void rpc_channel_close(struct rpc_channel *c)
     if (c == NULL) {
         return;
     }
-    c->closed = true;
+    set_state(c, CHANNEL_CLOSED);
     c->busy++;
     disconnect(c);
     c->busy--;
@@ -167,7 +195,7 @@ static enum err dispatch_input(struct rpc_channel *c)
 {
     size_t used = 0;
     enum err e = ERR_OK;
-    while (used < c->in.size && !c->closed && !c->broken) {
+    while (used < c->in.size && is_open(c)) {
         struct bytes rest = bytes_of(c->in.data + used, c->in.size - used);
         size_t size = 0;
         struct rpc_message m;
@@ -202,7 +230,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     c->busy++;
     enum err e = dispatch_input(c);
     c->busy--;
-    if (e != ERR_OK && !c->closed && !c->broken) {
+    if (e != ERR_OK && is_open(c)) {
         fail_channel(c);
     } else {
         free_if_unused(c);
@@ -213,7 +241,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 
 static void mark_connected(struct rpc_channel *c)
 {
-    c->connected = true;
+    set_state(c, CHANNEL_CONNECTED);
     event_add(c->readable, NULL);
     c->busy++;
     if (c->callbacks.on_connected != NULL) {
@@ -227,7 +255,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
 {
     (void)what;
     struct rpc_channel *c = ctx;
-    if (!c->connected) {
+    if (c->state == CHANNEL_CONNECTING) {
         if (socket_connect_result(fd) != 0) {
             fail_channel(c);
             return;
@@ -272,7 +300,7 @@ struct rpc_channel *rpc_channel_open(struct loop *loop, const struct address *to
     struct socket_address where;
     c->fd = address_resolve_numeric(to, &where) == ERR_OK ? socket_connect(&where) : -1;
     if (c->fd < 0) {
-        c->broken = true;
+        set_state(c, CHANNEL_FAILING);
         loop_timer_set(c->failure_timer, 0);
     } else {
         c->readable = new_event(c, EV_READ | EV_PERSIST, on_readable);
@@ -298,7 +326,7 @@ static void on_timeout(void *ctx)
 void rpc_channel_call(struct rpc_channel *c, const char *method, struct bytes params,
                       uint64_t timeout_us, rpc_reply_fn *reply, void *ctx)
 {
-    ASSERT(!c->closed);
+    ASSERT(c->state != CHANNEL_CLOSED);
     struct pending_call *call = NEW(struct pending_call);
     call->channel = c;
     call->msgid = c->next_msgid++;
@@ -309,12 +337,12 @@ void rpc_channel_call(struct rpc_channel *c, const char *method, struct bytes pa
         loop_timer_set(call->timeout, timeout_us);
     }
     TAILQ_INSERT_TAIL(&c->calls, call, entry);
-    if (c->broken) {
+    if (!is_open(c)) {
         loop_timer_set(c->failure_timer, 0);
         return;
     }
     rpc_write_request(&c->out, call->msgid, bytes_of_string(method), params);
-    if (c->connected) {
+    if (c->state == CHANNEL_CONNECTED) {
         event_add(c->writable, NULL);
     }
 }
