@@ -9,6 +9,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/lifecycle.h"
 #include "net/rpc/server_internal.h"
 #include "net/socket.h"
 #include "net/wrong_port.h"
@@ -20,6 +21,27 @@ enum {
     UNAUTHENTICATED_CALLS_MAX = 16,
     REQUESTS_PER_CLOCK_CHECK = 16,
 };
+
+/* ---- states ---------------------------------------------------------------------------------- */
+
+static void set_state(struct rpc_connection *c, enum rpc_connection_state state)
+{
+    static const uint32_t successors[] = {
+        [RPC_CONNECTION_OPEN] = TO(RPC_CONNECTION_EOF_DETECTED) | TO(RPC_CONNECTION_EOF_READ) |
+                                TO(RPC_CONNECTION_CLOSED),
+        [RPC_CONNECTION_EOF_DETECTED] = TO(RPC_CONNECTION_EOF_READ) | TO(RPC_CONNECTION_CLOSED),
+        [RPC_CONNECTION_EOF_READ] = TO(RPC_CONNECTION_CLOSED),
+        [RPC_CONNECTION_CLOSED] = 0,
+    };
+    ASSERT(lifecycle_allows(successors, c->state, state));
+    c->state = state;
+}
+
+/* Returns true if the socket may have more input. */
+static bool can_read(const struct rpc_connection *c)
+{
+    return c->state == RPC_CONNECTION_OPEN || c->state == RPC_CONNECTION_EOF_DETECTED;
+}
 
 /* ---- scheduling ------------------------------------------------------------------------------ */
 
@@ -40,7 +62,7 @@ static void mark_ready(struct rpc_connection *c)
 /* Resumes the polling that mark_ready() suspends for an applicant. */
 static void resume_polling(struct rpc_connection *c)
 {
-    if (!c->paused && !c->eof_read) {
+    if (!c->paused && can_read(c)) {
         event_add(c->readable, NULL);
     }
 }
@@ -48,7 +70,7 @@ static void resume_polling(struct rpc_connection *c)
 void rpc_connection_update_applicant(struct rpc_connection *c)
 {
     bool is_applicant = c->class == RPC_CLASS_UNAUTHENTICATED || rpc_connection_in_handshake(c);
-    if (c->closed || is_applicant == applicant_has_entered(&c->applicant)) {
+    if (rpc_connection_is_closed(c) || is_applicant == applicant_has_entered(&c->applicant)) {
         return;
     }
     if (is_applicant) {
@@ -121,7 +143,7 @@ void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_addres
 
 void rpc_connection_free_if_unused(struct rpc_connection *c)
 {
-    if (!c->closed || c->in_flight > 0 || c->busy > 0) {
+    if (!rpc_connection_is_closed(c) || c->in_flight > 0 || c->busy > 0) {
         return;
     }
     struct rpc_server *s = c->server;
@@ -160,10 +182,10 @@ static void notify_calls_of_disconnect(struct rpc_connection *c)
 
 void rpc_connection_close(struct rpc_connection *c)
 {
-    if (c->closed) {
+    if (rpc_connection_is_closed(c)) {
         return;
     }
-    c->closed = true;
+    set_state(c, RPC_CONNECTION_CLOSED);
     c->busy++;
     c->server->connections_count--;
     applicant_leave(&c->applicant);
@@ -222,7 +244,7 @@ static void pause_reading(struct rpc_connection *c)
 void rpc_connection_resume(struct rpc_connection *c)
 {
     const struct rpc_server_options *o = &c->server->options;
-    if (!c->paused || c->closed || c->eof_read || c->server->draining) {
+    if (!c->paused || !can_read(c) || c->server->draining) {
         return;
     }
     /* Wait until usage drops to half, to avoid toggling the read event too often. */
@@ -363,7 +385,7 @@ static size_t dispatch_request(struct rpc_connection *c, struct bytes input)
 static size_t dispatch_input(struct rpc_connection *c, struct bytes input)
 {
     size_t used = 0;
-    for (uint32_t count = 1; !c->closed && used < input.size; count++) {
+    for (uint32_t count = 1; !rpc_connection_is_closed(c) && used < input.size; count++) {
         if (count % REQUESTS_PER_CLOCK_CHECK == 0 &&
             clock_now_us(&c->server->clock) >= c->server->intake_end_us) {
             c->backlog = true;
@@ -408,14 +430,16 @@ static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_
  * full close is detected on the next write. */
 static void handle_eof(struct rpc_connection *c)
 {
-    c->eof_read = true;
+    set_state(c, RPC_CONNECTION_EOF_READ);
     event_del(c->readable);
     rpc_connection_report_eof(c);
 }
 
 void rpc_connection_report_eof(struct rpc_connection *c)
 {
-    c->eof_detected = true;
+    if (c->state == RPC_CONNECTION_OPEN) {
+        set_state(c, RPC_CONNECTION_EOF_DETECTED);
+    }
     c->busy++;
     notify_calls_of_disconnect(c); /* A waiting call might otherwise never complete. */
     c->busy--;
@@ -424,7 +448,7 @@ void rpc_connection_report_eof(struct rpc_connection *c)
 
 void rpc_connection_close_if_done(struct rpc_connection *c)
 {
-    if (c->eof_read && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
+    if (c->state == RPC_CONNECTION_EOF_READ && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
         rpc_connection_close(c);
     } else {
         rpc_connection_free_if_unused(c);
@@ -500,7 +524,8 @@ static size_t read_some(struct rpc_connection *c)
 static void consume_input(struct rpc_connection *c, struct bytes input)
 {
     size_t used = dispatch_input(c, input);
-    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): busy prevents freeing */
+    if (!rpc_connection_is_closed(c)) {
         buffer_remainder(c, input, used);
     }
 }
@@ -589,7 +614,8 @@ static void wait_until_writable(struct rpc_connection *c)
 void rpc_connection_flush(struct rpc_connection *c)
 {
     size_t unsent = rpc_connection_unsent(c);
-    if (c->closed || c->blocked || (unsent == 0 && !stream_wants_write(&c->stream))) {
+    if (rpc_connection_is_closed(c) || c->blocked ||
+        (unsent == 0 && !stream_wants_write(&c->stream))) {
         return;
     }
     ssize_t sent = stream_write_some(&c->stream, c->out.data + c->out_sent, unsent);

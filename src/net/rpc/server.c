@@ -140,7 +140,7 @@ static void revalidate_users(struct rpc_server *s)
     s->users_version = a->version(a->ctx);
     struct rpc_connection *c;
     TAILQ_FOREACH (c, &s->connections, entry) {
-        if (!c->closed && c->class != RPC_CLASS_UNAUTHENTICATED) {
+        if (!rpc_connection_is_closed(c) && c->class != RPC_CLASS_UNAUTHENTICATED) {
             rpc_server_identify(c);
         }
     }
@@ -153,7 +153,7 @@ static void revalidate_users(struct rpc_server *s)
 void rpc_server_charge(struct rpc_connection *c)
 {
     size_t bytes = 0;
-    if (!c->closed) {
+    if (!rpc_connection_is_closed(c)) {
         bytes = c->in.capacity + (c->out.size > 0 ? c->out.capacity : 0);
     }
     bool has_grown = bytes > c->buffers.bytes;
@@ -204,7 +204,7 @@ bool rpc_call_is_from_owner(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
     if (!c->owner_checked) {
-        c->is_owner = !c->closed && peer_is_owner(c->stream.fd);
+        c->is_owner = !rpc_connection_is_closed(c) && peer_is_owner(c->stream.fd);
         c->owner_checked = true;
     }
     return c->is_owner;
@@ -212,7 +212,8 @@ bool rpc_call_is_from_owner(struct rpc_call *call)
 
 bool rpc_call_uid(const struct rpc_call *call, uid_t *out)
 {
-    return !call->connection->closed && peer_user(call->connection->stream.fd, out);
+    return !rpc_connection_is_closed(call->connection) &&
+           peer_user(call->connection->stream.fd, out);
 }
 
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof)
@@ -267,7 +268,7 @@ const char *rpc_call_client(const struct rpc_call *call)
 bool rpc_call_can_reply(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
-    if (c->closed || rpc_connection_has_capacity(c)) {
+    if (rpc_connection_is_closed(c) || rpc_connection_has_capacity(c)) {
         return true;
     }
     c->needs_drain = true;
@@ -277,7 +278,7 @@ bool rpc_call_can_reply(struct rpc_call *call)
 static bool expects_reply(const struct rpc_call *call)
 {
     ASSERT(call->connection != NULL);
-    return !call->connection->closed && !call->is_notification;
+    return !rpc_connection_is_closed(call->connection) && !call->is_notification;
 }
 
 /* Returns true if a result must be dropped. Backpressure alone does not bound the output, because a
@@ -332,12 +333,12 @@ bool rpc_call_is_notification(const struct rpc_call *call)
 
 bool rpc_call_connected(const struct rpc_call *call)
 {
-    return !call->connection->closed;
+    return !rpc_connection_is_closed(call->connection);
 }
 
 bool rpc_call_is_closing(const struct rpc_call *call)
 {
-    return call->connection->closed || call->connection->eof_detected;
+    return call->connection->state != RPC_CONNECTION_OPEN;
 }
 
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
@@ -350,7 +351,8 @@ void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct 
 bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params)
 {
     struct rpc_connection *c = call->connection;
-    if (c->closed || rpc_connection_unsent(c) >= c->server->options.output_bytes_max) {
+    if (rpc_connection_is_closed(c) ||
+        rpc_connection_unsent(c) >= c->server->options.output_bytes_max) {
         return false;
     }
     rpc_write_notify(&c->out, method, params);
@@ -461,7 +463,7 @@ static void tick(void *ctx)
     struct rpc_connection *next;
     for (struct rpc_connection *c = TAILQ_FIRST(&s->connections); c != NULL; c = next) {
         next = TAILQ_NEXT(c, entry);
-        if (!c->closed) {
+        if (!rpc_connection_is_closed(c)) {
             check_connection(c, now_us);
         }
     }

@@ -36,6 +36,13 @@ struct rpc_call {
     void *ctx;
 };
 
+enum rpc_connection_state {
+    RPC_CONNECTION_OPEN,
+    RPC_CONNECTION_EOF_DETECTED, /* The client has sent EOF after requests that may be unread. */
+    RPC_CONNECTION_EOF_READ,     /* All input has been read. Replies may still be sent. */
+    RPC_CONNECTION_CLOSED,       /* The server has closed the socket. */
+};
+
 struct rpc_connection {
     TAILQ_ENTRY(rpc_connection) entry;
     TAILQ_ENTRY(rpc_connection) ready_entry;
@@ -44,6 +51,7 @@ struct rpc_connection {
     struct socket_address from;
     char *client; /* lazily formatted client address */
 
+    enum rpc_connection_state state;
     struct stream stream;
     bool login_checked;           /* A login signature was checked, successfully or not. */
     bool owner_checked, is_owner; /* cached result of peer_is_owner() */
@@ -58,15 +66,12 @@ struct rpc_connection {
     struct budget_charge buffers; /* memory of in and out */
     uint64_t login_deadline_us;   /* applies while the client is unauthenticated */
     struct rpc_queue *ready;      /* intake queue that holds this connection, or NULL */
-    bool eof_detected; /* the client has sent EOF, possibly after requests that are still unread */
-    bool eof_read;     /* all input up to that EOF has been read; replies may still be sent */
-    bool closed;       /* the server has closed the socket */
-    bool dirty;        /* on the server->dirty list; output is flushed at the end of this round */
-    bool blocked;      /* waiting for the socket to become writable */
-    bool paused;       /* reading suspended by backpressure */
-    bool discarding;   /* discarding input after a rejected request */
-    bool backlog;      /* `in` may hold complete messages, left by a pause or a time slice */
-    uint32_t busy;     /* depth of running functions that need the connection to stay allocated */
+    bool dirty;      /* on the server->dirty list; output is flushed at the end of this round */
+    bool blocked;    /* waiting for the socket to become writable */
+    bool paused;     /* reading suspended by backpressure */
+    bool discarding; /* discarding input after a rejected request */
+    bool backlog;    /* `in` may hold complete messages, left by a pause or a time slice */
+    uint32_t busy;   /* depth of running functions that need the connection to stay allocated */
 
     struct event *readable;
     struct event *writable;
@@ -136,6 +141,10 @@ bool rpc_connection_in_handshake(const struct rpc_connection *c);
 /* Closes the connection after EOF once all replies are sent, and frees it if unused. */
 void rpc_connection_close_if_done(struct rpc_connection *c);
 void rpc_connection_free_if_unused(struct rpc_connection *c);
+static inline bool rpc_connection_is_closed(const struct rpc_connection *c)
+{
+    return c->state == RPC_CONNECTION_CLOSED;
+}
 static inline size_t rpc_connection_unsent(const struct rpc_connection *c)
 {
     return c->out.size - c->out_sent;
