@@ -10,7 +10,8 @@
 
 void http_applicant_update(struct connection *c)
 {
-    bool is_applicant = !c->evicted && (c->in_handshake || c->user == SHARE_UNAUTHENTICATED);
+    bool is_applicant =
+        c->state != CONNECTION_EVICTED && (c->in_handshake || c->user == SHARE_UNAUTHENTICATED);
     if (is_applicant && !applicant_has_entered(&c->applicant)) {
         /* If the client has already reset the connection, the address remains empty. */
         struct socket_address from = {.size = sizeof from.storage};
@@ -28,7 +29,7 @@ static void on_wakeup(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct connection *c = ctx;
-    if (c->evicted) {
+    if (c->state == CONNECTION_EVICTED) {
         evhttp_connection_free(c->http);
     } else {
         applicant_request_step(&c->applicant);

@@ -11,6 +11,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/lifecycle.h"
 #include "base/min.h"
 #include "net/address.h"
 #include "net/http/connections_internal.h"
@@ -44,6 +45,19 @@ static struct connection *find_connection(struct http_connections *set, struct b
     return c;
 }
 
+void http_connection_set_state(struct connection *c, enum connection_state state)
+{
+    static const uint32_t successors[] = {
+        [CONNECTION_OPEN] =
+            TO(CONNECTION_REJECTED) | TO(CONNECTION_REFUSED) | TO(CONNECTION_EVICTED),
+        [CONNECTION_REJECTED] = TO(CONNECTION_EVICTED),
+        [CONNECTION_REFUSED] = TO(CONNECTION_EVICTED),
+        [CONNECTION_EVICTED] = 0,
+    };
+    ASSERT(lifecycle_allows(successors, c->state, state));
+    c->state = state;
+}
+
 bool http_connection_has_calls(const struct connection *c)
 {
     return c->call != NULL || c->usage.calls > 0;
@@ -52,7 +66,8 @@ bool http_connection_has_calls(const struct connection *c)
 void http_connection_update_charge(struct connection *c)
 {
     size_t output_bytes = c->grpc != NULL ? c->unsent_bytes : c->unsent_peak_bytes;
-    budget_charge_set(&c->buffers, c->account, c->evicted ? 0 : c->received_bytes + output_bytes);
+    size_t bytes = c->state == CONNECTION_EVICTED ? 0 : c->received_bytes + output_bytes;
+    budget_charge_set(&c->buffers, c->account, bytes);
     /* An applicant is charged only for the start of its input. If it has a response or a large
      * body, it is using a public route, and that memory counts only against the account. */
     size_t session_bytes = c->grpc != NULL ? GRPC_SESSION_BYTES : 0;
@@ -66,7 +81,7 @@ void http_connection_update_charge(struct connection *c)
 static void evict_silently(struct connection *c)
 {
     c->received_bytes = c->unsent_bytes = 0;
-    c->evicted = true;
+    http_connection_set_state(c, CONNECTION_EVICTED);
     http_applicant_abort(c);
     http_connection_update_charge(c);
     shutdown(bufferevent_getfd(c->bev), SHUT_RDWR);
@@ -99,7 +114,7 @@ static struct connection *find_oldest(struct http_connections *set, since_fn *si
     struct connection *ordinary = NULL, *exempt = NULL;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
         struct connection **best = c->user == SHARE_EXEMPT ? &exempt : &ordinary;
-        if (c->evicted || !c->attached) {
+        if (c->state == CONNECTION_EVICTED || !c->attached) {
             continue;
         }
         uint64_t at = since(c);
@@ -207,7 +222,7 @@ static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
 {
     struct connection *c = ctx;
     uint64_t now = now_us(c->set);
-    if (c->evicted) {
+    if (c->state == CONNECTION_EVICTED) {
         return false;
     }
     if (usage->ended_calls != c->usage.ended_calls) {
@@ -226,7 +241,7 @@ static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
     c->received_bytes = usage->received_bytes;
     c->unsent_bytes = usage->unsent_bytes;
     enforce_input_limits(c);
-    return !c->evicted;
+    return c->state != CONNECTION_EVICTED;
 }
 
 static void on_grpc_end(void *ctx, const char *reason)
@@ -334,12 +349,20 @@ static void log_rejection(struct http_connections *set, const char *reason)
     }
 }
 
+static void mark_rejected(struct connection *c)
+{
+    c->must_linger = true;
+    if (c->state == CONNECTION_OPEN) { /* An evicted connection stays evicted. */
+        http_connection_set_state(c, CONNECTION_REJECTED);
+    }
+}
+
 void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
                              struct bytes first)
 {
     struct connection *c = find_connection(set, bev);
     if (c != NULL) {
-        c->rejected = true;
+        mark_rejected(c);
         log_rejection(set, "client did not use TLS");
         wrong_port_reply(&(struct stream){.fd = bufferevent_getfd(bev)}, first,
                          "this is the HTTP port of a moonkeeper node and requires TLS: use "
@@ -356,7 +379,7 @@ struct framing_error {
 
 static void reject_request(struct connection *c, struct evbuffer *in, struct framing_error error)
 {
-    c->rejected = true;
+    mark_rejected(c);
     send_wrong_port_hint(c, in);
     log_rejection(c->set, error.reason);
     if (error.request_bytes <= evbuffer_get_length(in)) {
@@ -408,10 +431,10 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
 {
     struct connection *c = ctx;
     loop_limit_client_events(c->set->loop);
-    if (c->evicted || c->rejected || info->n_added == 0) {
+    if (c->state == CONNECTION_EVICTED || c->state == CONNECTION_REJECTED || info->n_added == 0) {
         return;
     }
-    if (c->is_refused) {
+    if (c->state == CONNECTION_REFUSED) {
         discard_input(c, in);
         return;
     }
@@ -430,8 +453,7 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
         c->since_us = now_us(c->set);
     }
     c->received_bytes += info->n_added;
-    http_user_authenticate_early(c);
-    if (c->is_refused) { /* The authentication has just refused the request. */
+    if (!http_user_authenticate_early(c)) {
         c->received_bytes = 0;
         discard_input(c, in);
     }
@@ -443,7 +465,7 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
     struct connection *c = ctx;
     struct http_connections *set = c->set;
     loop_limit_client_events(set->loop);
-    if (c->evicted || c->grpc != NULL) {
+    if (c->state == CONNECTION_EVICTED || c->grpc != NULL) {
         return;
     }
     if (c->unsent_bytes == 0 || info->n_deleted > 0) {
@@ -487,7 +509,7 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     struct http_connections *set = c->set;
     void *call = c->call;
     loop_limit_client_events(set->loop);
-    if (c->rejected) {
+    if (c->must_linger) {
         start_lingering(c);
     }
     evbuffer_remove_cb(bufferevent_get_input(c->bev), on_input, c);
@@ -559,7 +581,7 @@ static void check_connection(struct connection *c, uint64_t now)
     uint64_t since_us = incomplete_since(c);
     if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
         evict(c, "request timed out");
-    } else if (!c->evicted && has_expired_certificate(c)) {
+    } else if (c->state != CONNECTION_EVICTED && has_expired_certificate(c)) {
         evict(c, "the client certificate has expired"); /* The client may have a newer one. */
     } else if (http_user_has_missed_deadline(c, now)) {
         evict_silently(c); /* Idle health check connections end this way. */
@@ -630,7 +652,7 @@ void http_connections_on_request(struct evhttp_request *request, void *ctx)
         set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
     ASSERT(c != NULL);
     const bool has_no_user = c->user == SHARE_UNAUTHENTICATED;
-    if (has_no_user && c->evicted) {
+    if (has_no_user && c->state == CONNECTION_EVICTED) {
         evhttp_send_error(request, HTTP_SERVUNAVAIL, NULL);
     } else if (has_no_user && http_user_identify(c) == SHARE_UNAUTHENTICATED) {
         c->deferred = request;
@@ -725,7 +747,7 @@ void http_connections_end_call(struct http_connections *set, struct bufferevent 
         share_release(&c->slot); /* Without a user, a slot is held for only one request. */
     }
     c->since_us = now_us(set);
-    if (!c->evicted) { /* Any buffered input belongs to the next request. */
+    if (c->state != CONNECTION_EVICTED) { /* Any buffered input belongs to the next request. */
         c->received_bytes = evbuffer_get_length(bufferevent_get_input(bev));
         http_connection_update_charge(c);
     }

@@ -15,18 +15,24 @@
 /* Time that an HTTP/2 connection may remain unauthenticated, however active it is. */
 enum { GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US };
 
-/* A connection can be turned away in three ways. An evicted one has had its socket shut down, and
- * only waits to be freed. A rejected one has sent invalid input, and is closed after the error
- * response. A refused one has been told to retry later, and stays open while its input is
- * discarded. */
+enum connection_state {
+    CONNECTION_OPEN,
+    /* It has sent invalid input. Further input is ignored, and it is closed after the response. */
+    CONNECTION_REJECTED,
+    /* It has been told to retry later (503), and stays open while its input is discarded. */
+    CONNECTION_REFUSED,
+    /* Its socket has been shut down. It is excluded from the totals, and only waits to be freed. */
+    CONNECTION_EVICTED,
+};
+
 struct connection {
     struct http_connections *set;
     struct bufferevent *bev; /* owned by the evhttp connection */
     UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
     bool attached;           /* close callback installed */
     void *call;              /* HTTP/1 request that awaits its response, or NULL */
-    bool evicted;            /* shut down and excluded from the totals */
-    bool rejected;           /* further input is ignored */
+    enum connection_state state;
+    bool must_linger; /* it was rejected, and may have been evicted since; see net/linger.h */
     struct http_framing framing;
     struct buffer authorization; /* filled by framing */
     bool has_certificate;
@@ -50,7 +56,6 @@ struct connection {
     /* Before authentication. */
     struct applicant applicant;
     bool in_handshake;
-    bool is_refused; /* 503 has been sent, and all input is discarded */
     bool is_audited; /* the credentials of an oversized request have been audited */
     size_t discarded_bytes;
     struct event *wakeup;            /* watches the socket in place of evhttp; may be NULL */
@@ -82,6 +87,7 @@ struct http_connections {
 
 /* ---- connections.c ---- */
 
+void http_connection_set_state(struct connection *c, enum connection_state state);
 /* Returns true if an HTTP/1 request or a gRPC call is being served. */
 bool http_connection_has_calls(const struct connection *c);
 /* Charges the connection's buffers to its account. Evicts no connection. */
@@ -97,9 +103,9 @@ void http_user_set(struct connection *c, share_id user);
 /* Sets the user and takes one of its slots. Returns false and leaves the connection unauthenticated
  * if the user has too many connections. */
 bool http_user_admit(struct connection *c, share_id user);
-/* Raises the body size limit if the request has valid credentials, and may set is_refused. Must be
- * called before evhttp sees the end of the headers. */
-void http_user_authenticate_early(struct connection *c);
+/* Raises the body size limit if the request has valid credentials. Returns false if it has
+ * refused the request. Must be called before evhttp sees the end of the headers. */
+bool http_user_authenticate_early(struct connection *c);
 /* Authenticates the connection ctx, and returns the message size limit for the new stream. */
 struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc_stream *stream);
 /* Returns true if the connection must be closed because it has not authenticated in time.

@@ -65,7 +65,7 @@ static void refuse_for_now(struct connection *c, const char *message)
     bufferevent_data_cb on_read;
     bufferevent_event_cb on_event;
     void *ctx;
-    c->is_refused = true;
+    http_connection_set_state(c, CONNECTION_REFUSED);
     /* evhttp would mistake the end of this write for the end of a response that it has sent. */
     bufferevent_getcb(c->bev, &on_read, NULL, &on_event, &ctx);
     bufferevent_setcb(c->bev, on_read, NULL, on_event, ctx);
@@ -81,34 +81,39 @@ static void refuse_for_now(struct connection *c, const char *message)
  * limit, counting the part of the body that has been announced but has not arrived. */
 static bool is_receiving_oversized_request(const struct connection *c)
 {
-    bool is_receiving = c->call == NULL && c->deferred == NULL && !c->evicted;
+    bool is_receiving = c->call == NULL && c->deferred == NULL && c->state != CONNECTION_EVICTED;
     return c->user == SHARE_UNAUTHENTICATED && is_receiving &&
            c->received_bytes + c->framing.left > c->set->options.public_bytes_max;
 }
 
 /* evhttp would reject a large body with 413. Clients do not retry after that status, so it is
  * reserved for requests that a retry would not help. */
-void http_user_authenticate_early(struct connection *c)
+bool http_user_authenticate_early(struct connection *c)
 {
     const struct authenticator *a = c->set->options.authenticator;
     if (!is_receiving_oversized_request(c)) {
-        return;
+        return true;
     }
     share_id user = http_user_identify(c);
     if (user != SHARE_UNAUTHENTICATED && http_user_admit(c, user)) {
-        return;
+        return true;
     }
-    if (c->rejected || c->framing.state == FRAMING_HEADER) {
-        return; /* The credentials may be incomplete. */
+    if (c->state != CONNECTION_OPEN || c->framing.state == FRAMING_HEADER) {
+        return true; /* The credentials may be incomplete. */
     }
     if (user != SHARE_UNAUTHENTICATED) {
         refuse_for_now(c, SHARE_EXCEEDED("HTTP connections (limits.http_clients)"));
-    } else if (!a->can_verify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)))) {
+        return false;
+    }
+    if (!a->can_verify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)))) {
         refuse_for_now(c, "cannot verify the token yet; try again or use another node");
-    } else if (!c->is_audited) {
+        return false;
+    }
+    if (!c->is_audited) {
         c->is_audited = true;
         audit_credentials(c, buffer_text(&c->authorization));
     }
+    return true;
 }
 
 void http_users_revalidate(struct http_connections *set)
