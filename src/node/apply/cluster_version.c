@@ -70,7 +70,7 @@ void cluster_version_round(struct node *n)
     raft_term term = raft_current_term(n->raft);
     /* A new cluster gets the kv source of this release, which an older member would apply with
      * other limits. The version entry makes such a member stop and ask for an upgrade instead. */
-    uint32_t version = n->proposals.kv_is_new ? v->supported : max_common_version(n);
+    uint32_t version = proposals_is_kv_new(n) ? v->supported : max_common_version(n);
     const bool is_proposed = v->proposed_term == term && version <= v->proposed;
     if (version <= v->current || is_proposed) {
         return;

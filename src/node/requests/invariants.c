@@ -264,18 +264,14 @@ static void check_forwarded_commands(const struct node *n)
     ASSERT(p->forwarded_bytes == bytes);
 }
 
-/* Only a leader is blocked by the core or installs kv, and it installs nothing while undecided. */
+/* Only a leader is blocked by the core or installs kv. */
 static void check_leader_state(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
     if (n->leader != n->id) {
         ASSERT(!p->blocked);
-        ASSERT(!p->kv_is_undecided);
+        ASSERT(p->kv == KV_SETTLED);
         ASSERT(p->install_index == 0);
-    }
-    if (n->leader != n->id || p->kv_is_undecided) {
-        ASSERT(!p->install_kv);
-        ASSERT(!p->kv_is_new);
     }
 }
 

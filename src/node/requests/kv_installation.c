@@ -3,76 +3,112 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "base/assert.h"
+#include "base/lifecycle.h"
 #include "node/node_internal.h"
 
 enum { NEW_LOG_ENTRIES_MAX = 2 }; /* The initial membership and the first leader's no-op. */
 
-/* Decides whether this leader must install or upgrade the built-in kv state machine, and records
- * the result in install_kv, kv_is_new and kv_is_undecided. Hashes are compared first, because
- * loading the source takes milliseconds and would delay failover. */
-static void decide_kv_installation(struct node *n)
+static void set_state(struct proposals *p, enum kv_installation state)
 {
-    struct proposals *p = &n->proposals;
+    /* A decision can have any of these results. A change of the leader leads to KV_SETTLED. */
+    enum {
+        TO_DECISION = TO(KV_SETTLED) | TO(KV_UNDECIDED) | TO(KV_INSTALL_DUE) | TO(KV_UPGRADE_DUE)
+    };
+    static const uint32_t successors[] = {
+        [KV_SETTLED] = TO_DECISION,
+        [KV_UNDECIDED] = TO_DECISION,
+        [KV_INSTALL_DUE] = TO(KV_INSTALL_APPENDED) | TO(KV_SETTLED),
+        [KV_INSTALL_APPENDED] = TO_DECISION,
+        [KV_UPGRADE_DUE] = TO(KV_SETTLED),
+    };
+    ASSERT(lifecycle_allows(successors, p->kv, state));
+    p->kv = state;
+}
+
+/* Determines whether this leader must install or upgrade the built-in kv state machine. Hashes are
+ * compared first, because loading the source takes milliseconds and would delay failover. */
+static enum kv_installation examine_installed_kv(struct node *n)
+{
     struct bytes source = bytes_of(n->options.kv_source, n->options.kv_source_size);
-    p->kv_is_undecided = false;
-    p->kv_is_new = false;
-    p->kv_cluster_version = n->cluster_version.current;
     if (source.data == NULL) {
-        return;
+        return KV_SETTLED;
     }
     uint64_t hash = XXH3_64bits(source.data, source.size);
     struct machine_info installed, builtin;
     size_t count = 0;
     while (machines_list(n->machines, count, &installed)) {
         if (installed.hash == hash) {
-            return;
+            return KV_SETTLED;
         }
         count++;
     }
     if (count > 0 && machines_check(source, &builtin, NULL) != ERR_OK) {
-        return; /* The built-in source is invalid; unit tests catch this. */
+        return KV_SETTLED; /* The built-in source is invalid; unit tests catch this. */
     }
     /* A member of the previous release would not recognize the new source as built in, and would
      * apply it with other limits. An installed kv is therefore kept until the upgrade is complete. */
     for (size_t i = 0; i < count && machines_list(n->machines, i, &installed); i++) {
         if (strcmp(installed.name, builtin.name) == 0) {
-            p->install_kv = installed.version < builtin.version &&
-                            n->cluster_version.current >= n->cluster_version.supported;
-            return;
+            const bool can_upgrade = installed.version < builtin.version &&
+                                     n->cluster_version.current >= n->cluster_version.supported;
+            return can_upgrade ? KV_UPGRADE_DUE : KV_SETTLED;
         }
     }
     /* The state has no kv. After a restart, however, the log may contain an installation that has
      * not been replayed yet. That is ruled out if the log is new, or once this leader has applied
      * its own no-op. */
-    p->kv_is_undecided = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
-                         n->hook_events.ready_term != raft_current_term(n->raft);
-    p->kv_is_new = !p->kv_is_undecided;
-    p->install_kv = p->kv_is_new;
+    const bool may_be_in_log = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
+                               n->hook_events.ready_term != raft_current_term(n->raft);
+    return may_be_in_log ? KV_UNDECIDED : KV_INSTALL_DUE;
+}
+
+static void decide_kv_installation(struct node *n)
+{
+    n->proposals.kv_cluster_version = n->cluster_version.current;
+    set_state(&n->proposals, examine_installed_kv(n));
 }
 
 void proposals_restart_kv(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    p->install_kv = p->kv_is_new = p->kv_is_undecided = false;
+    set_state(p, KV_SETTLED);
     p->install_index = 0;
     if (node_is_leader(n)) {
         decide_kv_installation(n);
     }
 }
 
+bool proposals_is_kv_due(const struct node *n)
+{
+    return n->proposals.kv == KV_INSTALL_DUE || n->proposals.kv == KV_UPGRADE_DUE;
+}
+
+void proposals_on_kv_appended(struct node *n, raft_index index)
+{
+    struct proposals *p = &n->proposals;
+    set_state(p, p->kv == KV_INSTALL_DUE ? KV_INSTALL_APPENDED : KV_SETTLED);
+    p->install_index = index;
+}
+
+bool proposals_is_kv_new(const struct node *n)
+{
+    return n->proposals.kv == KV_INSTALL_DUE || n->proposals.kv == KV_INSTALL_APPENDED;
+}
+
 static bool is_kv_entry_pending(const struct node *n)
 {
-    return n->proposals.install_kv || n->apply.last_applied < n->proposals.install_index;
+    return proposals_is_kv_due(n) || n->apply.last_applied < n->proposals.install_index;
 }
 
 void proposals_review_kv(struct node *n)
 {
     const struct proposals *p = &n->proposals;
     const bool needs_decision =
-        p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current;
+        p->kv == KV_UNDECIDED || p->kv_cluster_version != n->cluster_version.current;
     if (needs_decision && node_is_leader(n) && !is_kv_entry_pending(n)) {
         decide_kv_installation(n);
-        if (!p->kv_is_undecided) {
+        if (p->kv != KV_UNDECIDED) {
             node_request_round(n);
         }
     }
@@ -81,5 +117,5 @@ void proposals_review_kv(struct node *n)
 bool proposals_is_installing_kv(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
+    return p->kv == KV_UNDECIDED || (proposals_is_kv_new(n) && is_kv_entry_pending(n));
 }

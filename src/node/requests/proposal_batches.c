@@ -139,7 +139,7 @@ static void batch_build(struct node *n)
     struct entry times = {0};
     node_stamp_entry(n, node_now(n), &times);
 
-    if (p->install_kv) {
+    if (proposals_is_kv_due(n)) {
         struct entry e = times;
         e.kind = ENTRY_MACHINE;
         e.payload = bytes_of(n->options.kv_source, n->options.kv_source_size);
@@ -249,8 +249,7 @@ static void batch_accepted(struct node *n)
 {
     struct proposals *p = &n->proposals;
     if (p->batch.has_machine) { /* It is the first entry of the batch, which ends the log. */
-        p->install_kv = false;
-        p->install_index = raft_last_index(n->raft) + 1 - p->batch.count;
+        proposals_on_kv_appended(n, raft_last_index(n->raft) + 1 - p->batch.count);
     }
     if (p->batch.has_opening) {
         p->opening_sent = true;
@@ -301,7 +300,7 @@ static void propose_batches(struct node *n)
     struct proposals *p = &n->proposals;
     /* Commands must not overtake an installation of kv, so they wait until it is known whether one
      * is needed. */
-    while (!p->blocked && !p->kv_is_undecided && node_is_leader(n)) {
+    while (!p->blocked && p->kv != KV_UNDECIDED && node_is_leader(n)) {
         batch_build(n);
         if (p->batch.count == 0) {
             return;

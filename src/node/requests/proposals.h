@@ -78,6 +78,15 @@ struct batch {
     bool is_config;   /* The batch is a single configuration entry. */
 };
 
+/* The leader's progress in installing the built-in kv state machine. */
+enum kv_installation {
+    KV_SETTLED,          /* There is nothing to append, or this node is not the leader. */
+    KV_UNDECIDED,        /* The state lacks kv, but an unapplied entry may install it. */
+    KV_INSTALL_DUE,      /* The cluster has no kv, so the next batch starts with it. */
+    KV_INSTALL_APPENDED, /* That entry is at install_index, and may have been applied. */
+    KV_UPGRADE_DUE,      /* The cluster has an older kv, so the next batch starts with ours. */
+};
+
 struct proposals {
     /* The session of this process (sessions.h). */
     uint8_t session[ENTRY_SESSION_BYTES];
@@ -108,10 +117,8 @@ struct proposals {
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;
     uint64_t forwarded_bytes;
-    bool install_kv;             /* Propose the built-in kv state machine first. */
-    bool kv_is_undecided;        /* The state lacks kv, but an unapplied entry may install it. */
-    uint32_t kv_cluster_version; /* Cluster version at which install_kv was decided. */
-    bool kv_is_new;              /* kv was not installed when this node became leader. */
+    enum kv_installation kv;
+    uint32_t kv_cluster_version; /* Cluster version at which kv was decided. */
     raft_index install_index;    /* Index of the entry that installs kv, or 0. */
     bool blocked;                /* The core is busy until the next commit. */
     uint64_t resend_timeout_us;  /* Retransmission timeout for forwarded commands. */
@@ -182,6 +189,12 @@ uint64_t proposals_deadline(const struct node *n);
 void proposals_restart_kv(struct node *n);
 /* On the leader, decides again whether to install kv if the applied entries may have changed that. */
 void proposals_review_kv(struct node *n);
+/* Returns true if the next batch must start with the entry that installs or upgrades kv. */
+bool proposals_is_kv_due(const struct node *n);
+/* Records that this entry has been appended at index. */
+void proposals_on_kv_appended(struct node *n, raft_index index);
+/* Returns true if this leader's latest decision has found no kv installed. */
+bool proposals_is_kv_new(const struct node *n);
 /* Returns true while the first leader is still installing the kv state machine. Reads must wait
  * until the installation is complete. */
 bool proposals_is_installing_kv(const struct node *n);

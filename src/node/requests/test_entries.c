@@ -38,7 +38,7 @@ enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos
     const struct proposals *p = &n->proposals;
     const bool has_backlog =
         !TAILQ_EMPTY(&p->queued) || p->windows.waiting_count > 0 || p->forwarded_count > 0;
-    if (has_backlog && !p->kv_is_undecided) { /* A test entry need not wait for kv. */
+    if (has_backlog && p->kv != KV_UNDECIDED) { /* A test entry need not wait for kv. */
         return ERR_BUSY;
     }
     struct buffer body = {0};

@@ -150,7 +150,7 @@ static void restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv(void
     }
     cluster_boot_all(c);
     struct node *n = NULL;
-    for (uint32_t i = 0; n == NULL || !n->proposals.kv_is_undecided; i++) {
+    for (uint32_t i = 0; n == NULL || n->proposals.kv != KV_UNDECIDED; i++) {
         assert_in_range(i, 0, 1000000);
         assert_true(cluster_run(c, 10));
         n = node_of(c, i % 3);
