@@ -348,7 +348,7 @@ uint64_t script_host_run(struct script_host *host)
     drain_inbox(host);
     host->charged_until_us = host_now_us(host) + host->spent_us;
     run_rounds(host);
-    if (host->shutting_down) {
+    if (host_is_shutting_down(host)) {
         shutdown_update(host);
     }
     publish(host);
@@ -373,7 +373,7 @@ void script_host_running_app(struct script_host *host, char out[SCRIPT_NAME_MAX]
 
 bool script_host_shutdown_finished(const struct script_host *host)
 {
-    return atomic_load(&host->shutdown_finished);
+    return atomic_load(&host->phase) == HOST_SHUT_DOWN;
 }
 
 uint64_t script_host_shutdown_deadline_us(const struct script_host *host)

@@ -3,6 +3,8 @@
 #include <lua.h>
 #include <string.h>
 
+#include "base/assert.h"
+#include "base/lifecycle.h"
 #include "base/min.h"
 #include "script/api/api.h"
 #include "script/apps/manager.h"
@@ -16,11 +18,22 @@
 /* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
 enum { RELEASE_US = 2000000 };
 
+static void set_phase(struct script_host *host, enum host_phase phase)
+{
+    static const uint32_t successors[] = {
+        [HOST_RUNNING] = TO(HOST_SHUTTING_DOWN),
+        [HOST_SHUTTING_DOWN] = TO(HOST_SHUT_DOWN),
+        [HOST_SHUT_DOWN] = 0,
+    };
+    ASSERT(lifecycle_allows(successors, atomic_load(&host->phase), phase));
+    atomic_store(&host->phase, phase);
+}
+
 static void on_shutdown_deadline(struct deadline *d)
 {
     struct script_host *host =
         (struct script_host *)((char *)d - offsetof(struct script_host, shutdown_deadline));
-    atomic_store(&host->shutdown_finished, true);
+    set_phase(host, HOST_SHUT_DOWN);
 }
 
 void shutdown_init(struct script_host *host)
@@ -85,10 +98,10 @@ static void update_shutdown_deadline(struct script_host *host)
 
 void shutdown_begin(struct script_host *host, uint64_t deadline_us)
 {
-    if (host->shutting_down) {
+    if (host_is_shutting_down(host)) {
         return;
     }
-    host->shutting_down = true;
+    set_phase(host, HOST_SHUTTING_DOWN);
     reload_shutdown(host);
     uint64_t now_us = host_now_us(host);
     host->planned_end_us = max_u64(deadline_us, now_us + requested_shutdown_us(host));
@@ -136,7 +149,7 @@ static bool is_shutdown_work_done(const struct script_host *host)
 void shutdown_update(struct script_host *host)
 {
     if (is_shutdown_work_done(host)) {
-        atomic_store(&host->shutdown_finished, true);
+        set_phase(host, HOST_SHUT_DOWN);
     } else {
         update_shutdown_deadline(host);
     }

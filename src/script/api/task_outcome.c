@@ -110,7 +110,7 @@ static int core_outcome(lua_State *L)
 static int core_note_unfinished(lua_State *L)
 {
     const struct app *app = thread_app(L);
-    if (app->host->shutting_down || app->phase == APP_STOPPING) {
+    if (host_is_shutting_down(app->host) || app->phase == APP_STOPPING) {
         for (struct task *task = app->host->current; task != NULL; task = task->parent) {
             task->ending.is_interrupted = true;
         }

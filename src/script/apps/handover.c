@@ -423,7 +423,7 @@ static void fail_handover(struct handover *h)
     if (h->old != NULL) {
         h->old->successor_serial = 0;
         resume_old_generation(h, traceback);
-    } else if (!h->host->shutting_down) {
+    } else if (!host_is_shutting_down(h->host)) {
         app_add_failed(h->host, h->spec, h->errmsg.text, traceback);
     }
     if (h->staged != NULL) {
@@ -502,7 +502,7 @@ static void drain_step(struct handover *h)
 static void main_step(struct handover *h)
 {
     ASSERT(h->staged != NULL);
-    if (h->host->shutting_down) {
+    if (host_is_shutting_down(h->host)) {
         err_format(&h->errmsg, ERR_SHUTDOWN, "the node is shutting down");
         enter_phase(h, PHASE_FAILED);
     } else if (h->staged->state == APP_FAILED) {

@@ -62,7 +62,7 @@ static void set_bool(lua_State *L, const char *key, bool value)
 /* Returns true if load() cannot be used now for the named app or, if name is NULL, for some app. */
 static bool is_busy(const struct script_host *host, const char *name)
 {
-    return reload_is_pending(host, name) || host->shutting_down || host->manager->suspended;
+    return reload_is_pending(host, name) || host_is_shutting_down(host) || host->manager->suspended;
 }
 
 /* Returns true if the work of a leadership has been ended although this node still holds it. */
@@ -315,8 +315,9 @@ static void on_reload_done(void *ctx, enum err err, const char *message, struct 
 {
     (void)message;
     struct load_call *call = ctx;
-    request_complete(call->host, call->request, call->host->shutting_down ? ERR_SHUTDOWN : err,
-                     NULL, slice_copy(view_get(view_at(results, 0), "error")));
+    request_complete(call->host, call->request,
+                     host_is_shutting_down(call->host) ? ERR_SHUTDOWN : err, NULL,
+                     slice_copy(view_get(view_at(results, 0), "error")));
     free(call);
 }
 

@@ -187,7 +187,7 @@ void reload_start_queued(struct script_host *host, struct reload_items *items)
     struct reload *r;
     while ((r = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, link);
-        if (host->shutting_down) {
+        if (host_is_shutting_down(host)) {
             complete_reload(r, ERR_SHUTDOWN);
         } else if (has_configuration_reload(host)) {
             complete_reload(r, ERR_BUSY);

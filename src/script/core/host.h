@@ -221,6 +221,13 @@ struct tracing {
     struct buffer site;       /* scratch space */
 };
 
+/* A host can be freed or killed in any phase, and keeps that phase meanwhile. */
+enum host_phase {
+    HOST_RUNNING,
+    HOST_SHUTTING_DOWN, /* Waits for the hooks and the work that a shutdown must complete. */
+    HOST_SHUT_DOWN,     /* They have ended, or the deadline has passed. Tasks can still run. */
+};
+
 struct script_host {
     struct script_options options;
     char *node_id;
@@ -307,11 +314,10 @@ struct script_host {
     struct leadership leadership;
     atomic_bool leader_work; /* see script_host_has_leader_work() */
     struct cleanup_problems cleanup_problems;
-    bool shutting_down;
-    uint32_t ending_apps;    /* on_end callbacks that the shutdown is waiting for */
-    uint64_t planned_end_us; /* deadline of the shutdown unless a demotion extends it */
+    _Atomic(enum host_phase) phase; /* changed only by shutdown.c; other threads read it */
+    uint32_t ending_apps;           /* on_end callbacks that the shutdown is waiting for */
+    uint64_t planned_end_us;        /* deadline of the shutdown unless a demotion extends it */
     struct deadline shutdown_deadline;
-    atomic_bool shutdown_finished;
     _Atomic uint64_t shutdown_until_us; /* see script_host_shutdown_deadline_us() */
     _Atomic uint64_t grace_us;          /* see script_host_grace_us() */
     _Atomic uint64_t users_generation;  /* incremented by script_host_users_changed() */
@@ -346,6 +352,12 @@ struct script_host {
 static inline uint64_t host_now_us(const struct script_host *host)
 {
     return clock_now_us(host->options.clock);
+}
+
+/* Returns true once a shutdown has begun, and also after it has finished. */
+static inline bool host_is_shutting_down(const struct script_host *host)
+{
+    return atomic_load(&host->phase) != HOST_RUNNING;
 }
 
 /* Returns true if simulated tasks have used enough CPU time that the clock must catch up with it. */

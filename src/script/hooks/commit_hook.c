@@ -142,7 +142,7 @@ void commit_hook_dispatch(struct hook *hook)
     struct feed_item item;
     /* During a shutdown, the position of a durable hook is saved for the last time. The hook starts
      * no more calls, because the next process would repeat them. */
-    const bool is_stopping = hook->commits.is_durable && hook->app->host->shutting_down;
+    const bool is_stopping = hook->commits.is_durable && host_is_shutting_down(hook->app->host);
     if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
         return;
     }

@@ -156,7 +156,7 @@ static void check_commit_delivery(const struct hook *hook)
     const struct script_host *host = hook->app->host;
     const struct feed_cursor *cursor = &hook->commits.cursor;
     const struct position *p = hook->commits.position;
-    if (hook->commits.is_durable && (p == NULL || p->awaits_save || host->shutting_down)) {
+    if (hook->commits.is_durable && (p == NULL || p->awaits_save || host_is_shutting_down(host))) {
         return;
     }
     if (is_idle(hook) && cursor->ticket == 0 && !cursor->awaits_start) {

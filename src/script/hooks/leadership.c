@@ -260,7 +260,7 @@ void lead_update(struct script_host *host)
     if (!l->active && l->tasks > 0 && !leased) {
         cancel_all(host, reason_lease_expired, STOP_LEASE_LOST);
     }
-    if (!l->active && may_work && !host->shutting_down) {
+    if (!l->active && may_work && !host_is_shutting_down(host)) {
         on_leadership_gained(host);
     }
     arm_lease_timer(host);
