@@ -27,7 +27,7 @@ static struct entry make_entry(const struct pending *x, const struct entry *time
 {
     struct entry e = {
         .kind = x->kind,
-        .machine = bytes_of(x->content.data, x->machine_size),
+        .machine = pending_machine(x),
         .seq = x->seq,
         .first_sent_ms = x->keyed ? x->first_sent_ms : 0,
         .cluster_time_ms = times->cluster_time_ms,

@@ -291,6 +291,18 @@ static uint64_t estimate_limited_cost(struct proposals *p, const struct proposal
     return send_windows_estimate(&p->windows, q->request);
 }
 
+/* Returns true if x repeats the command of a pending call, perhaps with another fence. Such a call
+ * bypasses the window, because it joins the original. If the original is fenced, x is sent instead,
+ * so the same key must not let a more expensive command in. */
+static bool is_retry(const struct proposals *p, const struct pending *x)
+{
+    const struct pending *original = x->keyed ? pending_find(p, x->session, 0) : NULL;
+    struct entry_origin ignored;
+    return original != NULL && bytes_equal(pending_machine(original), pending_machine(x)) &&
+           bytes_equal(entry_command(pending_payload(original), &ignored),
+                       entry_command(pending_payload(x), &ignored));
+}
+
 void proposals_add(struct node *n, const struct proposal *q)
 {
     struct proposals *p = &n->proposals;
@@ -320,9 +332,7 @@ void proposals_add(struct node *n, const struct proposal *q)
     copy_content(x, q);
     const uint64_t now_us = node_now(n);
     track_call(n, q, x, now_us);
-    /* A retry joins the original command. It adds nothing to the log, so it bypasses the window. */
-    const bool is_retry = x->keyed && pending_find(p, x->session, 0) != NULL;
-    if (is_retry || send_window_enter(&p->windows, user, q->request, x, now_us)) {
+    if (is_retry(p, x) || send_window_enter(&p->windows, user, q->request, x, now_us)) {
         queue_command(n, x);
     }
 }

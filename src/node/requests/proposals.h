@@ -50,6 +50,11 @@ struct pending {
     void *ctx;
 };
 
+static inline struct bytes pending_machine(const struct pending *x)
+{
+    return bytes_of(x->content.data, x->machine_size);
+}
+
 static inline struct bytes pending_payload(const struct pending *x)
 {
     return bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size);

@@ -301,6 +301,33 @@ static uint32_t count_admitted(struct cluster *c, const char *method, const char
     return BACKLOG - waiting_count;
 }
 
+/* If the first call is fenced, the other sends its own command, so only a copy may join it. */
+static void only_a_copy_of_a_command_bypasses_the_window(void **ctx)
+{
+    (void)ctx;
+    static struct reply replies[BACKLOG];
+    struct reply first, copy, other;
+    const char *write = "[\"kv\", \"set\", {\"key\": \"a\", \"value\": 1}, "
+                        "{\"idempotency_key\": \"k\"}]";
+    struct cluster *c = rig_start(1);
+    struct node *n = node_of(c, 0);
+    assert_int_equal(rig_call(c, 0, "load", MACHINE("1")).err, ERR_OK);
+    call_from_app(n, "faulty", "propose", write, &first);
+    for (int i = 0; i < BACKLOG; i++) {
+        call_from_app(n, "faulty", "propose", "[\"m\", \"add\"]", &replies[i]);
+    }
+    const uint32_t waiting_count = n->proposals.windows.waiting_count;
+    call_from_app(n, "faulty", "propose", write, &copy);
+    assert_int_equal(n->proposals.windows.waiting_count, waiting_count);
+    call_from_app(n, "faulty", "propose", "[\"m\", \"run\", 400000, {\"idempotency_key\": \"k\"}]",
+                  &other);
+    assert_int_equal(n->proposals.windows.waiting_count, waiting_count + 1);
+    sim_process_after_event(cluster_host(c, 0));
+    rig_await(c, &other, 5 * SECOND);
+    assert_int_equal(copy.err, ERR_OK);
+    rig_end(c);
+}
+
 static void window_of_an_app_follows_the_cost_of_its_commands(void **ctx)
 {
     (void)ctx;
@@ -414,6 +441,7 @@ int main(void)
         cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
         cmocka_unit_test(users_take_turns_and_small_commands_do_not_wait),
         cmocka_unit_test(timeouts_do_not_release_a_backlog_into_the_log),
+        cmocka_unit_test(only_a_copy_of_a_command_bypasses_the_window),
         cmocka_unit_test(window_of_an_app_follows_the_cost_of_its_commands),
         cmocka_unit_test(query_of_an_app_passes_the_backlog_of_another),
         cmocka_unit_test(follower_behind_a_congested_link_learns_only_of_its_renewals),
