@@ -6,7 +6,8 @@ struct view properties_observe(struct host *h)
         .role = raft_role(h->core),
         .term = (uint8_t)raft_current_term(h->core),
         .commit_index = (uint8_t)raft_commit_index(h->core),
-        .holds_lease = h->now_us<h->working_until_us, .is_writing = h->pending_count> 0,
+        .holds_lease = (h->now_us < h->working_until_us),
+        .is_writing = (h->pending_count > 0),
         .log = *host_log(h),
     };
     /* Trying a lease read in every state is cheaper than an action, and needs no budget. */
