@@ -16,10 +16,10 @@
 #include "script/core/log_buffer.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/status.h"
 #include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
 #include "script/shutdown.h"
+#include "script/status/status.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/request.h"
@@ -96,6 +96,7 @@ struct script_host *script_host_new(const struct script_options *options)
     feed_init(&host->feed, host->options.limits.commits_max);
     watched_prefixes_init(&host->watched);
     host->on_uncaught = uncaught_handle;
+    host->on_status_change = status_publish;
     lead_init(host);
     cleanup_problems_init(host);
     shutdown_init(host);

@@ -15,6 +15,7 @@ LAYERS = [
     "script/tasks",
     "script/sandbox",
     "script/hooks",
+    "script/status",
     "script/http",
     "script/calls",
     "script/api",
@@ -30,6 +31,8 @@ LAYERS = [
     "node/api",
     "node",
 ]
+# Directories that belong to the layer of another one. Leader-only work is a kind of hook.
+SHARED_LAYERS = {"script/lead": "script/hooks"}
 # Every layer of src/node submits events to the Raft core through this function.
 ALLOWED = {"node_turn"}
 
@@ -44,6 +47,7 @@ def list_symbols(objects, option):
 
 def layer_of(path):
     directory = os.path.dirname(path.rpartition("/src/")[2])
+    directory = SHARED_LAYERS.get(directory, directory)
     if directory not in LAYERS:
         sys.exit(f"src/{directory} is not a known layer; add it to {sys.argv[0]}")
     return LAYERS.index(directory)

@@ -9,7 +9,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/lead_accounting.h"
+#include "script/lead/lead_accounting.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/lead_tasks.h"
 #include "script/tasks/task.h"
@@ -121,7 +121,7 @@ static int core_is_in_promotion(lua_State *L)
     return 2;
 }
 
-/* ---- cleaners (hooks/lead.h) ----------------------------------------------------------------- */
+/* ---- cleaners (lead/lead.h) ----------------------------------------------------------------- */
 
 /* current_lead() -> the handle and the name of the work that the current task belongs to, or nil */
 static int core_current_lead(lua_State *L)

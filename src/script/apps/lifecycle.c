@@ -18,10 +18,10 @@
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/status.h"
 #include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
 #include "script/sandbox/sandbox.h"
+#include "script/status/status.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 

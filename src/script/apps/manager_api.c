@@ -21,7 +21,7 @@
 #include "script/hooks/health.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
-#include "script/hooks/status.h"
+#include "script/status/status.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"

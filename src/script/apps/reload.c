@@ -7,7 +7,7 @@
 #include "script/apps/handover.h"
 #include "script/apps/manager.h"
 #include "script/core/app.h"
-#include "script/hooks/status.h"
+#include "script/status/status.h"
 #include "script/tasks/app_state.h"
 #include "wire/writer.h"
 

@@ -6,7 +6,7 @@
 #include "script/core/log_buffer.h"
 #include "script/core/manager_state.h"
 #include "script/debug/task_info.h"
-#include "script/hooks/status.h"
+#include "script/status/status.h"
 #include "script/tasks/span.h"
 #include "wire/map.h"
 #include "wire/reader.h"

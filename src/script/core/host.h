@@ -24,10 +24,10 @@
 #include "script/hooks/event_queue.h"
 #include "script/hooks/failure_events.h"
 #include "script/hooks/feed.h"
-#include "script/hooks/lead.h"
 #include "script/hooks/positions.h"
 #include "script/hooks/watched_prefixes.h"
 #include "script/http/request_lanes.h"
+#include "script/lead/lead.h"
 #include "script/script.h"
 #include "script/tasks/cleanup_problems.h"
 #include "script/tasks/deadlines.h"
@@ -281,6 +281,8 @@ struct script_host {
     /* Receiver of the errors that no task catches; see uncaught_handle(). */
     void (*on_uncaught)(struct app *app, const struct task *task, const char *where,
                         const char *message, const char *traceback, uint64_t count);
+    /* Receiver of a change that clients must see at once; see status_publish(). */
+    void (*on_status_change)(struct script_host *host);
 
     /* Counters and diagnostics. */
     uint64_t call_ids;            /* last ID from failure_begin_call() */

@@ -1,5 +1,5 @@
 /* The failures of hook calls, and the backoff after them. health.h reports them. The failures of
- * leader-only work are handled in hooks/lead.h instead. Callbacks that Lua modules repeat share the
+ * leader-only work are handled in lead/lead.h instead. Callbacks that Lua modules repeat share the
  * backoff; see lua/moonkeeper/util/callback.lua. */
 #ifndef MK_SCRIPT_HOOKS_FAILURES_H
 #define MK_SCRIPT_HOOKS_FAILURES_H

@@ -4,7 +4,7 @@
  * tasks, started by priority and then by registration order, except for state events (states.h).
  *
  * This file has what all hooks share. Each kind has its own structure and states: event hooks
- * (event_hook.h), commit hooks (commit_hook.h) and leader-only work (hooks/lead.h).
+ * (event_hook.h), commit hooks (commit_hook.h) and leader-only work (lead/lead.h).
  *
  * A hook is identified across generations of its app by its event and name. An unnamed hook that the
  * app declares is named after its position among such hooks, as in "#2".

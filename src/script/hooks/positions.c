@@ -8,7 +8,6 @@
 #include "base/text.h"
 #include "script/core/app.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/status.h"
 #include "script/tasks/app_state.h"
 
 static void delete_position(struct positions *positions, struct position *p)
@@ -231,7 +230,7 @@ static void warn_of_repetitions(const struct app *app)
         }
     }
     if (has_warned) {
-        status_publish(app->host); /* `apps deploy` asks for the problems next. */
+        app->host->on_status_change(app->host); /* `apps deploy` asks for the problems next. */
     }
 }
 

@@ -1,4 +1,4 @@
-/* Checks and observes the tasks of leader-only work, which hooks/lead.h starts and stops. */
+/* Checks and observes the tasks of leader-only work, which lead/lead.h starts and stops. */
 #ifndef MK_SCRIPT_TASKS_LEAD_TASKS_H
 #define MK_SCRIPT_TASKS_LEAD_TASKS_H
 

@@ -1,4 +1,4 @@
-#include "script/hooks/lead_accounting.h"
+#include "script/lead/lead_accounting.h"
 
 #include "base/assert.h"
 #include "script/hooks/hook.h"

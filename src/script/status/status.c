@@ -1,4 +1,4 @@
-#include "script/hooks/status.h"
+#include "script/status/status.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -13,8 +13,8 @@
  * the commands have finished (lua/moonkeeper/api/lease/leader_tenure.lua). Transfers, reloads,
  * shutdowns and the next tenure wait for it. The first tenure of an app's generation also waits for
  * the commands that earlier generations and node processes have left behind. */
-#ifndef MK_SCRIPT_HOOKS_LEAD_H
-#define MK_SCRIPT_HOOKS_LEAD_H
+#ifndef MK_SCRIPT_LEAD_LEAD_H
+#define MK_SCRIPT_LEAD_LEAD_H
 
 #include <lua.h>
 #include <stdbool.h>

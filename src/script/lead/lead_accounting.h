@@ -1,7 +1,7 @@
 /* Counts the tasks and cleaners of leader-only work, so that its next tenure, a transfer or a shutdown
  * can wait for them. */
-#ifndef MK_SCRIPT_HOOKS_LEAD_ACCOUNTING_H
-#define MK_SCRIPT_HOOKS_LEAD_ACCOUNTING_H
+#ifndef MK_SCRIPT_LEAD_LEAD_ACCOUNTING_H
+#define MK_SCRIPT_LEAD_LEAD_ACCOUNTING_H
 
 #include "script/core/host.h"
 

@@ -1,5 +1,5 @@
 /* The tenures of while_leader hooks. leadership.c follows the lease and stops them. */
-#include "script/hooks/lead.h"
+#include "script/lead/lead.h"
 
 #include <lauxlib.h>
 #include <stdio.h>
@@ -10,8 +10,8 @@
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
 #include "script/hooks/hook.h"
-#include "script/hooks/lead_accounting.h"
 #include "script/hooks/uncaught.h"
+#include "script/lead/lead_accounting.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/lead_tasks.h"
 #include "script/tasks/request.h"

@@ -1,6 +1,6 @@
 /* The lists of hooks, apps, metrics and health problems that other threads read. */
-#ifndef MK_SCRIPT_HOOKS_STATUS_H
-#define MK_SCRIPT_HOOKS_STATUS_H
+#ifndef MK_SCRIPT_STATUS_STATUS_H
+#define MK_SCRIPT_STATUS_STATUS_H
 
 #include "script/core/host.h"
 
