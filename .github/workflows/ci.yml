@@ -1,5 +1,4 @@
-# A workflow for GitHub Actions. To enable it, copy this file to .github/workflows/ci.yml.
-# It passes actionlint, but has not run on GitHub yet.
+# This workflow passes actionlint, but has not run on GitHub yet.
 name: CI
 
 on:
