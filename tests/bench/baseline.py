@@ -45,8 +45,14 @@ def measure(server, client):
 def compare_times(current, baseline, rounds=15):
     pairs = []
     for i in range(int(rounds)):
-        order = 1 if i % 2 else -1
-        pairs.append([measure(server, current) for server in (current, baseline)[::order]][::order])
+        # The order alternates to cancel any advantage.
+        if i % 2 == 0:
+            old = measure(baseline, current)
+            new = measure(current, current)
+        else:
+            new = measure(current, current)
+            old = measure(baseline, current)
+        pairs.append((new, old))
     for i, name in enumerate(("writes/s", "latency (ms)")):
         new, old = (statistics.median(pair[side][i] for pair in pairs) for side in (0, 1))
         ratios = [a[i] / b[i] for a, b in pairs]

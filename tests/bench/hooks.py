@@ -112,9 +112,16 @@ def measure_load(cluster, seconds, receives_writes=False):
 
 def alternate(pairs, first, second):
     """Returns a list of (first(), second()). The order alternates to cancel any advantage."""
-    return [
-        [run() for run in (first, second)[::order]][::order] for order in ([1, -1] * pairs)[:pairs]
-    ]
+    results = []
+    for i in range(pairs):
+        if i % 2 == 0:
+            first_result = first()
+            second_result = second()
+        else:
+            second_result = second()
+            first_result = first()
+        results.append((first_result, second_result))
+    return results
 
 
 def report_throughput(options, case):
