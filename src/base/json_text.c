@@ -62,6 +62,9 @@ static bool is_valid_second_byte(uint8_t lead, uint8_t second)
 
 bool text_is_utf8(struct bytes text)
 {
+    if (text.size == 0) {
+        return true; /* text.data may be NULL, to which C forbids adding even 0. */
+    }
     const uint8_t *at = text.data;
     const uint8_t *end = text.data + text.size;
     while (at < end) {

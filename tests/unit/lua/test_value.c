@@ -223,6 +223,8 @@ static void utf8_is_distinguished_from_binary(void **ctx)
     for (size_t i = 0; i < sizeof invalid / sizeof *invalid; i++) {
         assert_false(text_is_utf8(bytes_of_string(invalid[i])));
     }
+    /* Clang's UndefinedBehaviorSanitizer detects arithmetic on this null pointer. */
+    assert_true(text_is_utf8((struct bytes){0}));
 }
 
 int main(void)
