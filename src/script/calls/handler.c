@@ -313,15 +313,22 @@ static void on_deadline(struct deadline *d)
 struct spawn_args {
     struct handler *handler;
     struct handler_call *call;
+    bool is_malformed; /* result: no task was spawned, because the parameters are invalid */
 };
 
-/* Pushes the decoded payload, or nil if it is empty or malformed. Stack: [-0, +1]. */
-static void push_payload(lua_State *L, const struct handler_call *call)
+/* Pushes the decoded payload, or nil if it is empty or malformed. Returns false if it is malformed.
+ * Stack: [-0, +1]. */
+static bool push_payload(lua_State *L, const struct handler_call *call)
 {
-    if (call->request.payload.size == 0 ||
-        value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
+    if (call->request.payload.size == 0) {
         lua_pushnil(L);
+        return true;
     }
+    if (value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
+        lua_pushnil(L);
+        return false;
+    }
+    return true;
 }
 
 /* Runs under app_protect(). */
@@ -341,7 +348,7 @@ static int spawn_console_task(lua_State *L)
 /* Spawns fn(payload, from). Runs under app_protect(). */
 static int spawn_handler_task(lua_State *L)
 {
-    const struct spawn_args *s = lua_touserdata(L, 1);
+    struct spawn_args *s = lua_touserdata(L, 1);
     struct handler_call *call = s->call;
     char where[TASK_WHERE_MAX];
     luaL_checkstack(L, 8, NULL);
@@ -349,7 +356,12 @@ static int spawn_handler_task(lua_State *L)
     push_anchors(L);
     lua_rawgetp(L, -1, s->handler);
     lua_getiuservalue(L, -1, 1);
-    push_payload(L, call);
+    /* The parameters of an RPC method come from a client, and may be valid MessagePack that Lua
+     * cannot represent, such as an integer above 2^63 - 1. */
+    if (!push_payload(L, call) && inspect_owns_topic(call->request.topic)) {
+        s->is_malformed = true;
+        return 0;
+    }
     lua_pushstring(L, call->request.from);
     struct task_spec spec = {.role = TASK_HANDLER,
                              .work_id = s->handler->work_id,
@@ -424,7 +436,11 @@ static void start_call(struct script_host *host, struct handler_call *call)
     } else {
         struct spawn_args s = {.handler = handler, .call = call};
         app_protect_start(handler->app, spawn_handler_task, &s);
-        track_call(host, call);
+        if (s.is_malformed) {
+            send_reply(call, ERR_INVALID, "cannot decode the parameters", (struct bytes){0});
+        } else {
+            track_call(host, call);
+        }
     }
 }
 

@@ -94,6 +94,12 @@ class Logs(unittest.TestCase):
         files = pathlib.Path(self.cluster.directory).glob("**/.mk-output/*/*")
         self.assertEqual({file.stat().st_mode & 0o777 for file in files}, {0o600})
 
+    def test_a_token_that_lua_cannot_represent_is_rejected(self):
+        client = self.enterContext(contextlib.closing(rpc(self.node, self.ops)))
+        request = {"queue": "tasks", "kind": "mail", "id": "1", "token": 1 << 63, "offset": 0}
+        with self.assertRaisesRegex(RpcError, "^invalid: cannot decode the parameters"):
+            client.call("job_output", "n1", request)
+
     def test_the_output_includes_what_follows_the_stop_signal(self):
         script = "trap 'seq 5000; exit' TERM; echo ready; while :; do sleep 0.05; done"
         task = self.cli("tasks", "submit", "--", "sh", "-c", script).stdout.strip()
