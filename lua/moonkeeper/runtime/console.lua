@@ -50,19 +50,15 @@ function helpers.print(...)
   add_line(table.concat(words, "\t"))
 end
 
-local function add_table(rows)
-  add_line(format.columns(rows))
-  if heap.is_partial then
-    add_line "(the search skipped some elements of large tables)"
-  end
-end
-
 function helpers.largest(count)
   local rows = { { "ENTRIES", "TABLE", "USED AT" } }
   for i, found in ipairs(heap:list_largest(count or DEFAULT_LARGEST_COUNT)) do
     rows[i + 1] = { tostring(found.count), found.path, table.concat(found.uses, " ") }
   end
-  add_table(rows)
+  add_line(format.columns(rows))
+  if heap.is_partial then
+    add_line "(the search skipped some elements of large tables)"
+  end
 end
 
 function helpers.locals(place)
@@ -70,7 +66,10 @@ function helpers.locals(place)
   for i, variable in ipairs(heap:list_variables(place)) do
     rows[i + 1] = { variable.name, variable.place, format.summary(heap:read(variable)) }
   end
-  add_table(rows)
+  add_line(format.columns(rows))
+  if heap.may_lack_variables then
+    add_line "(variables may be missing: the search skipped parts of large tables or deep stacks)"
+  end
 end
 
 function helpers.getlocal(name, place)

@@ -243,6 +243,23 @@ class Console(AppTest):
         wait_until(lambda: "confidential" in log.read_text(), TIMEOUT, "the audit record")
 
 
+class IncompleteSearch(AppTest):
+    NODES = 1
+
+    def test_locals_says_when_it_may_have_omitted_variables(self):
+        notice = "variables may be missing"
+        self.assertNotIn(notice, self.console("locals()"))
+        self.console("handlers = {} for i = 1, 600 do handlers[i] = print end")
+        self.assertIn(notice, self.console("locals()"))
+        self.console("handlers = nil")
+        self.assertNotIn(notice, self.console("locals()"))
+        self.console(
+            "local function descend(n) if n > 0 then descend(n - 1) end mk.task.sleep(1e9) end "
+            "mk.task.spawn_daemon(descend, 100)"
+        )
+        self.assertIn(notice, self.console("locals()"))
+
+
 class RunawayConsole(AppTest):
     NODES = 1
 

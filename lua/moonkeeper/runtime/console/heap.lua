@@ -45,6 +45,7 @@ end
 ---@field variables table<string, heap.Variable[]> By name.
 ---@field hidden heap.Variable[] Variables of third-party libraries, whose names could clash with the app's.
 ---@field is_partial boolean? True if a limit has kept a search from visiting some object.
+---@field may_lack_variables boolean? True if the search for variables has reached any of its limits.
 local Heap = {}
 Heap.__index = Heap
 
@@ -82,9 +83,12 @@ local EXPAND = {}
 
 ---@param self heap.Heap
 function EXPAND.table(self, t, follow)
-  self:sample(t, function(_, value)
+  local has_more = self:sample(t, function(_, value)
     follow(value)
   end)
+  if has_more then
+    self.may_lack_variables = true
+  end
   follow(self.inspector.getmetatable(t))
 end
 
@@ -134,6 +138,9 @@ function EXPAND.thread(self, thread, follow)
       follow(value)
     end
   end
+  if self.inspector.getinfo(thread, FRAMES_MAX + 1, "l") then
+    self.may_lack_variables = true
+  end
 end
 
 --- Returns a heap.Heap with the variables that the app has now.
@@ -150,6 +157,7 @@ function Heap.scan(inspector)
     local limit = type(value) == "table" and DATA_OBJECTS_MAX or OBJECTS_MAX
     if #queue >= limit then
       self.is_partial = true
+      self.may_lack_variables = true
     else
       seen[value] = true
       queue[#queue + 1] = value
