@@ -139,3 +139,28 @@ t.it("a network preset sets the latency unless latency_ms is given [slow]", func
     'network must be "lan", "cloud" or "wan"'
   )
 end, { modes = { "sim" } })
+
+t.describe("the model of systemd", function()
+  t.requires "sim"
+
+  t.it("tells the options of systemctl from its verb and units", function()
+    local c <close> = t.cluster { n = 1 }
+    local hosts = c:model_hosts()
+    c:start()
+    for _, command in ipairs {
+      { "systemctl", "-q", "start", "web.service" },
+      { "systemctl", "start", "web.service", "--quiet" },
+      { "systemctl", "--job-mode", "replace", "start", "web.service" },
+      { "systemctl", "--job-mode=replace", "start", "web.service" },
+      { "systemctl", "-qt", "service", "start", "web.service" },
+      { "systemctl", "-tsocket", "start", "web.service" },
+      { "systemctl", "start", "--", "web.service" },
+    } do
+      local code = c:node(1):eval("return mk.exec.run(...).code", command)
+      t.eq({ code, hosts:holders "web.service" }, { 0, { 1 } }, table.concat(command, " "))
+      hosts:kill_unit(1, "web.service")
+    end
+    t.eq(c:node(1):eval 'return mk.exec.run({ "systemctl", "start", "--", "-.mount" }).code', 0)
+    t.eq(hosts:holders "-.mount", { 1 })
+  end)
+end)

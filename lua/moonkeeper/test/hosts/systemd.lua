@@ -30,6 +30,20 @@ local ARGV_NAME = 4
 local ARGV_ARGUMENTS = 5
 local EXIT_NOT_ACTIVE = 3
 
+-- The options of systemctl that take a value, among those that apply to the commands of this model.
+local SHORT_OPTIONS_WITH_VALUE = "[HMPnopst]"
+local LONG_OPTIONS_WITH_VALUE = {
+  ["--host"] = true,
+  ["--job-mode"] = true,
+  ["--lines"] = true,
+  ["--machine"] = true,
+  ["--output"] = true,
+  ["--property"] = true,
+  ["--signal"] = true,
+  ["--state"] = true,
+  ["--type"] = true,
+}
+
 -- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`, and then
 -- starts it if it has `starts`. If the unit is not running, one with `if_inactive` only returns that result.
 local JOBS = {
@@ -228,14 +242,28 @@ function Systemd:run_is_active(node, units)
   return { run_ms = self.show_ms, stdout = table.concat(lines), code = code }
 end
 
--- Returns the verb of a systemctl command and its units, without the options.
+-- Returns true if an option of systemctl has its value in the next argument. Short options can be
+-- combined, as in -qp, and anything after one that takes a value is that value, as in -pId.
+local function is_followed_by_value(option)
+  if option:find "^%-%-" then
+    return LONG_OPTIONS_WITH_VALUE[option] == true
+  end
+  return option:find(SHORT_OPTIONS_WITH_VALUE) == #option
+end
+
+-- Returns the verb of a systemctl command and its units, without the options and their values.
 local function parse_systemctl(argv)
   local words = {}
-  for i = 2, #argv do
-    if not argv[i]:find "^%-%-" then
+  local i = 2
+  while argv[i] and argv[i] ~= "--" do
+    if not argv[i]:find "^%-." then
       table.insert(words, argv[i])
+    elseif is_followed_by_value(argv[i]) then
+      i = i + 1
     end
+    i = i + 1
   end
+  table.move(argv, i + 1, #argv, #words + 1, words) -- No options follow "--".
   local verb = table.remove(words, 1)
   return verb, words
 end
