@@ -2,6 +2,9 @@
 -- is true after a timeout. `opts` may have the fields `timeout_ms`, `user` and `env` of mk.exec.run, and
 -- `is_private` for a command from the settings, whose output goes only to the log. The message quotes the
 -- output of our own commands, which describes only units and interfaces.
+--
+-- A shell script that changes the host has its name in the environment variable SERVICE_SCRIPT. The
+-- models of c:model_hosts() cannot run a shell, and imitate the script of that name.
 local mk = require "moonkeeper"
 
 local OUTPUT_BYTES = 65536

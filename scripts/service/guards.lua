@@ -59,8 +59,11 @@ local function apply(wanted)
     return
   end
   applied = nil -- A script that fails or is canceled may have changed some of the guards.
-  local done, err =
-    run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
+  local done, err = run("updating the drop-in files", argv, {
+    user = systemd.USER,
+    env = { SERVICE_SCRIPT = "update-guards" },
+    timeout_ms = TIMEOUT_MS,
+  })
   if done then
     applied = arguments
   end

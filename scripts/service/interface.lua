@@ -76,7 +76,7 @@ function interface.announce(vip)
   return run(
     "`moonkeeper announce`",
     { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" announce "$0" "$1"', vip.ip, vip.interface },
-    { timeout_ms = TIMEOUT_MS, user = vip.user }
+    { timeout_ms = TIMEOUT_MS, user = vip.user, env = { SERVICE_SCRIPT = "announce" } }
   )
 end
 

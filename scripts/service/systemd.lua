@@ -77,8 +77,8 @@ local systemd = {
   CLEANUP_MS = 1000, -- time limit of the command of defer_stop()
 }
 
-local function run_quick(label, argv)
-  return run(label, argv, { user = USER, timeout_ms = QUICK_TIMEOUT_MS })
+local function run_quick(label, argv, env)
+  return run(label, argv, { user = USER, env = env, timeout_ms = QUICK_TIMEOUT_MS })
 end
 
 local function is_supported_name(unit)
@@ -263,7 +263,7 @@ end
 function systemd.defer_stop(group)
   mk.exec.defer(
     stop_command(group, { is_cleanup = true }),
-    { user = USER, timeout_ms = systemd.CLEANUP_MS }
+    { user = USER, env = { SERVICE_SCRIPT = "clean-up" }, timeout_ms = systemd.CLEANUP_MS }
   )
 end
 
@@ -277,7 +277,8 @@ end
 --- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is true.
 function systemd.stop(group, timeout_ms, keeps_lease)
   local argv = stop_command(group, { keeps_lease = keeps_lease })
-  return run("stopping the units", argv, { user = USER, timeout_ms = timeout_ms })
+  local env = { SERVICE_SCRIPT = keeps_lease and "stop-units" or "stop-units-and-lease" }
+  return run("stopping the units", argv, { user = USER, env = env, timeout_ms = timeout_ms })
 end
 
 --- Verifies that the units have stopped. systemd considers a oneshot service stopped even if its stop command
@@ -364,7 +365,7 @@ function systemd.kill(group, states)
   return run(
     "killing the units",
     { "sh", "-c", build_kill_script(group, states) },
-    { user = USER, timeout_ms = systemd.KILL_MS }
+    { user = USER, env = { SERVICE_SCRIPT = "kill" }, timeout_ms = systemd.KILL_MS }
   )
 end
 
@@ -461,7 +462,7 @@ end
 --- Ends the lease unit of an earlier tenure, if it remains, without stopping the units.
 function systemd.discard_lease(group)
   local argv = { "sh", "-c", DISCARD_SCRIPT, lease_unit(group), unmanaged_marker_path(group) }
-  return run_quick("ending " .. lease_unit(group), argv)
+  return run_quick("ending " .. lease_unit(group), argv, { SERVICE_SCRIPT = "discard-lease" })
 end
 
 --- Creates the marker of an unmanaged group.
@@ -476,22 +477,22 @@ function systemd.remove_marker(group)
   return run_quick("updating " .. path, { "rm", "-f", path })
 end
 
-local function run_with_permits(label, script, group)
+local function run_with_permits(label, name, script, group)
   local argv = { "sh", "-c", script, lease_unit(group) }
   for _, unit in ipairs(group.units) do
     table.insert(argv, systemd.permit_path(unit))
   end
-  return run_quick(label, argv)
+  return run_quick(label, argv, { SERVICE_SCRIPT = name })
 end
 
 --- Ends the lease unit and permits the start of the units, which the marker keeps running.
 function systemd.detach(group)
-  return run_with_permits("detaching the units", DETACH_SCRIPT, group)
+  return run_with_permits("detaching the units", "detach", DETACH_SCRIPT, group)
 end
 
 --- Permits the start of the units again after a stop that has kept the lease unit.
 function systemd.restore_permits(group)
-  return run_with_permits("permitting the start of the units", PERMIT_SCRIPT, group)
+  return run_with_permits("permitting the start of the units", "permit", PERMIT_SCRIPT, group)
 end
 
 --- Makes the lease unit end lifetime_ms after systemd has processed the request, and waits until it has.

@@ -163,4 +163,14 @@ t.describe("the model of systemd", function()
     t.eq(c:node(1):eval 'return mk.exec.run({ "systemctl", "start", "--", "-.mount" }).code', 0)
     t.eq(hosts:holders "-.mount", { 1 })
   end)
+
+  t.it("does not mistake a user's shell command for a script of bundled:service", function()
+    local c <close> = t.cluster { n = 1 }
+    local hosts = c:model_hosts()
+    c:start()
+    hosts:start_unit(1, "web.service")
+    local command = { "sh", "-c", "echo --job-mode=ignore-dependencies 'web.service'" }
+    t.eq(c:node(1):eval("return mk.exec.run(...).code", command), 0)
+    t.eq(hosts:holders "web.service", { 1 })
+  end)
 end)

@@ -41,9 +41,9 @@ local function define_mock(app)
       return { status = is_broken(app) and 503 or 200 }
     end, { latency_ms = 400 })
   elseif app.program then
-    c:program(app.program, function(node, argv)
+    c:program(app.program, function(node, argv, process)
       if argv[1] == "sh" and not table.concat(argv, " "):find "backups" then
-        return hosts:run_shell(node.id, argv)
+        return hosts:run_shell(node.id, argv, process.env)
       end
       local end_ms = c:now_ms() + (app.run_ms or math.huge)
       local is_cleanup = argv[2] == "rm"

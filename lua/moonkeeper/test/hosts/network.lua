@@ -129,8 +129,10 @@ function Network.attach(c)
   c:program("ip", function(node, argv)
     return net:run_ip(node.id, argv)
   end)
-  c:program("sh", function(node, argv)
-    net:run_announce(node.id, argv)
+  c:program("sh", function(node, argv, process)
+    if process.env.SERVICE_SCRIPT == "announce" then
+      net:run_announce(node.id, argv)
+    end
   end)
   return net
 end

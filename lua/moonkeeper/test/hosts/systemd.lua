@@ -12,7 +12,7 @@
 --   systemd-notify  Resets its watchdog timer.
 --   touch, rm       Create and remove its marker file.
 --   systemctl       Starts, stops and inspects units.
---   sh              Recognizes each script of bundled:service by a piece of its text, and imitates it.
+--   sh              Imitates the script of bundled:service that SERVICE_SCRIPT names.
 --
 -- The run_ functions return { code, stdout, stderr, run_ms }, or nothing for success. `node` is a node ID.
 --
@@ -347,13 +347,12 @@ function Systemd:wait_until_stopped(node, unit)
 end
 
 -- Imitates the script that stops its arguments one after the other. Like a real stop job, the stop of a unit
--- continues if the script is killed.
-function Systemd:run_stop_script(node, argv)
+-- continues if the script is killed. `opts` are those of stop_command() in service.systemd.
+function Systemd:run_stop_script(node, argv, opts)
   local lease_name = argv[ARGV_NAME]
   local has_marker = self.detached[lease_key(node, lease_name)]
     or self.kept[lease_key(node, lease_name)]
-  local is_cleanup = argv[ARGV_SCRIPT]:find "unmanaged" -- Only the cleanup command looks for the markers.
-  if has_marker and is_cleanup then
+  if has_marker and opts.is_cleanup then
     return
   end
   if self.cannot_stop == node then
@@ -368,8 +367,7 @@ function Systemd:run_stop_script(node, argv)
       self:wait_until_stopped(node, unit)
     end
   end
-  local stops_lease = argv[ARGV_SCRIPT]:find 'systemctl stop %S+ "%$0"'
-  if stops_lease then
+  if not opts.keeps_lease then
     self:end_lease(node, lease_name)
   end
 end
@@ -407,22 +405,26 @@ function Systemd:run_kill_script(node, script)
   end
 end
 
--- Recognizes the scripts of bundled:service. Any other one succeeds without an effect.
-function Systemd:run_shell(node, argv)
-  local script = argv[ARGV_SCRIPT] or ""
-  if script:find 'MOONKEEPER_PROGRAM" announce' then
+-- Imitates the scripts of bundled:service. Any other one succeeds without an effect.
+function Systemd:run_shell(node, argv, env)
+  local name = env.SERVICE_SCRIPT
+  if name == "announce" then
     return self.net:run_announce(node, argv)
-  elseif script:find "^# Update the guards" then
+  elseif name == "update-guards" then
     return self:run_guard_script(node, argv)
-  elseif script:find "^# Detach" then
+  elseif name == "detach" then
     return self:run_detach_script(node, argv)
-  elseif script:find "^# Discard" then
+  elseif name == "discard-lease" then
     self:set_marker(node, argv[ARGV_ARGUMENTS], true)
     return self:end_lease(node, argv[ARGV_NAME])
-  elseif script:find "have_stopped" then
-    return self:run_stop_script(node, argv)
-  elseif script:find "%-%-job%-mode=ignore%-dependencies" then
-    return self:run_kill_script(node, script)
+  elseif name == "stop-units" then
+    return self:run_stop_script(node, argv, { keeps_lease = true })
+  elseif name == "stop-units-and-lease" then
+    return self:run_stop_script(node, argv, {})
+  elseif name == "clean-up" then
+    return self:run_stop_script(node, argv, { is_cleanup = true })
+  elseif name == "kill" then
+    return self:run_kill_script(node, argv[ARGV_SCRIPT])
   end
 end
 
@@ -475,8 +477,8 @@ function Systemd.attach(c, net)
   c:program("rm", function(node, argv)
     self:set_marker(node.id, argv[#argv], nil)
   end)
-  c:program("sh", function(node, argv)
-    return self:run_shell(node.id, argv)
+  c:program("sh", function(node, argv, process)
+    return self:run_shell(node.id, argv, process.env)
   end)
   return self
 end
