@@ -1,7 +1,7 @@
 -- The cleanup commands of a tenure, which is one execution of leader-only work.
 --
 -- The leader lease is too short to reserve time for the commands. They start when the tenure ends or the
--- lease expires, and the tenure's cleaner (src/script/hooks/lead.h) holds up
+-- lease expires, and the tenure's cleaner (src/script/lead/lead.h) holds up
 -- whatever must follow them. `lead` is the holder object that the work has received.
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
