@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
 """Tests the arguments, output and exit codes of `moonkeeper test`."""
 import os
+import pathlib
 import re
 import shutil
 import signal
+import string
 import subprocess
 import sys
 import tempfile
@@ -14,11 +16,20 @@ import xml.etree.ElementTree
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
 
-HEAD = 'local t = require "moonkeeper.test"\n'
-PASSES = 't.it("passes", function() end)\n'
-TWO = HEAD + PASSES + 't.it("fails", function() t.eq(1, 2) end)\n'
-SKIPS = 't.it("needs processes", function() t.requires "real" end)\n'
-COUNTS = 't.it("counts", function() end, { seeds = 3 })\n'
+FIXTURES = pathlib.Path(__file__).resolve().parent / "lib" / "runner"
+
+
+def fixture(name, **values):
+    """Returns the Lua source in lib/runner/NAME.lua.in, with each $KEY replaced by its value.
+
+    The tests expect certain line numbers, and some of the files are invalid on purpose. Their
+    extension keeps the formatter and the linter away from them."""
+    return string.Template((FIXTURES / f"{name}.lua.in").read_text()).substitute(values)
+
+
+def with_cluster(nodes, steps, apps="scripts = { 'app.lua' }"):
+    """Returns the body of a test that starts a cluster, `c`, and then takes these steps."""
+    return fixture("cluster", nodes=nodes, apps=apps, steps=steps)
 
 
 class Runner(unittest.TestCase):
@@ -53,15 +64,15 @@ class Files(Runner):
     """Test files that are missing or fail to load."""
 
     def test_syntax_error_reports_its_line(self):
-        path = self.file(HEAD + "t.it('a', function( end)\n")
+        path = self.file(fixture("syntax_error"))
         self.assert_usage_error(f"{path}:2: <name> or '...' expected near 'end'", path)
 
     def test_error_in_describe_reports_its_line(self):
-        path = self.file(HEAD + "t.describe('a', function()\n  local x\n  x.y = 1\nend)\n")
+        path = self.file(fixture("error_in_describe"))
         self.assert_usage_error(f"{path}:4: attempt to index a nil value", path)
 
     def test_endless_main_chunk_is_killed(self):
-        path = self.file(HEAD + "while true do end\n")
+        path = self.file(fixture("endless_main_chunk"))
         self.assert_usage_error(f"{path}: killed: exceeded the CPU time limit", path)
 
     def test_missing_file(self):
@@ -73,7 +84,7 @@ class Files(Runner):
         self.assert_usage_error(f"no tests found in {path}", path)
 
     def test_unknown_test_option(self):
-        path = self.file(HEAD + 't.it("a", function() end, { seed = 3 })\n')
+        path = self.file(fixture("unknown_option"))
         self.assert_usage_error(
             f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms", path
         )
@@ -81,7 +92,7 @@ class Files(Runner):
 
 class Flags(Runner):
     def test_invalid_values(self):
-        path = self.file(HEAD + PASSES)
+        path = self.file(fixture("passes"))
         self.assert_usage_error(
             'invalid --seed "x": must be a non-negative integer', path, "--seed", "x"
         )
@@ -96,13 +107,14 @@ class Flags(Runner):
         self.assert_usage_error('no test has "nothing" in its name', path, "--filter", "nothing")
 
     def test_seeds_multiplies_runs_and_seed_selects_one(self):
-        self.assertIn("; 3 runs,", self.run_text(HEAD + COUNTS).stdout)
-        self.assertIn("; 12 runs,", self.run_text(HEAD + COUNTS, "--seeds", "4").stdout)
-        self.assertIn("; 1 run,", self.run_text(HEAD + COUNTS, "--seed", "9").stdout)
+        self.assertIn("; 3 runs,", self.run_text(fixture("three_seeds")).stdout)
+        self.assertIn("; 12 runs,", self.run_text(fixture("three_seeds"), "--seeds", "4").stdout)
+        self.assertIn("; 1 run,", self.run_text(fixture("three_seeds"), "--seed", "9").stdout)
 
     def test_first_seed_can_be_omitted(self):
-        fails = 't.it("fails", function() t.fail "no" end, { seeds = 3 })'
-        output = self.run_text(HEAD + PASSES + fails, "--omit-first-seed", "-j", "1", code=1).stdout
+        output = self.run_text(
+            fixture("fails_with_three_seeds"), "--omit-first-seed", "-j", "1", code=1
+        ).stdout
         self.assertIn("2 of 2 seeds: 2, 3;", output)
         self.assertIn("0 passed, 1 failed; 2 runs,", output)
 
@@ -110,22 +122,24 @@ class Flags(Runner):
         for flags in (), ("--format", "tap"):
             self.assertIn(
                 "all tests were skipped: they require a run with --real\n",
-                self.run_text(HEAD + SKIPS, *flags, code=2).stderr,
+                self.run_text(fixture("requires_real"), *flags, code=2).stderr,
             )
-        sim = HEAD + 't.requires "sim"\n' + PASSES
+        sim = fixture("requires_sim")
         self.assertIn(
             "all tests were skipped: they require a run without --real\n",
             self.run_text(sim, "--real", code=2).stderr,
         )
-        self.assertIn("1 passed, 0 failed, 1 skipped", self.run_text(HEAD + PASSES + SKIPS).stdout)
+        self.assertIn(
+            "1 passed, 0 failed, 1 skipped", self.run_text(fixture("passes_and_skips")).stdout
+        )
 
     def test_filter_matches_the_qualified_name(self):
-        text = HEAD + 't.describe("group", function() ' + PASSES + " end)\n" + COUNTS
+        text = fixture("group")
         output = self.run_text(text, "--filter", "group > pass").stdout
         self.assertIn("1 passed, 0 failed; 1 run,", output)
 
     def test_filters_can_be_repeated(self):
-        text = HEAD + "".join(f't.it("{name}", print)\n' for name in ("ab", "ac", "ad", "e", "f"))
+        text = fixture("five_names")
         output = self.run_text(
             text, "--list", "-f", "a", "--filter", "e", "--filter-out", "c", "--filter-out=d"
         ).stdout
@@ -135,8 +149,7 @@ class Flags(Runner):
         )
 
     def test_parallel_results_are_printed_in_order(self):
-        spin = 't.it("%s", function() local n = 0 for i = 1, %d do n = n + i end end)\n'
-        text = HEAD + spin % ("long", 2000000) + spin % ("short", 1) + spin % ("third", 1)
+        text = fixture("long_and_short")
         lines = self.run_text(text, "--jobs", "2").stdout.splitlines()
         self.assertEqual(
             [line.split()[1] for line in lines if line.startswith("  ok")],
@@ -147,36 +160,22 @@ class Flags(Runner):
 class Conventions(Runner):
     def test_hooks_surround_a_test_even_if_it_fails(self):
         output = self.run_text(
-            HEAD
-            + """
-            local function say(text) return function() print("<" .. text .. ">") end end
-            t.before_each(say "a")
-            t.after_each(function() say "e"() t.fail "later failure" end)
-            t.describe("other", function() t.before_each(say "x") end)
-            t.describe("group", function()
-              t.before_each(say "b")
-              t.after_each(say "d")
-              t.it("fails", function() say "c"() t.fail "first failure" end)
-            end)""",
+            fixture("surrounding_hooks"),
             code=1,
         ).stdout
         self.assertEqual("".join(re.findall(r"<(\w)>", output)), "abcde")
         self.assertIn("first failure", output)
 
     def test_failed_hook_fails_the_test(self):
-        test = 't.it("a", function() print "has run" end)'
         self.assertNotIn(
-            "has run", self.run_text(HEAD + "t.before_each(t.fail) " + test, code=1).stdout
+            "has run", self.run_text(fixture("failed_hook", hook="before_each"), code=1).stdout
         )
         self.assertIn(
-            "has run", self.run_text(HEAD + "t.after_each(t.fail) " + test, code=1).stdout
+            "has run", self.run_text(fixture("failed_hook", hook="after_each"), code=1).stdout
         )
 
     def test_pending_tests_are_skipped(self):
-        text = (
-            HEAD
-            + 't.pending("a", t.fail) t.it "b" t.it("c", function() t.pending "no model" t.fail() end)'
-        )
+        text = fixture("pending")
         self.assertRegex(
             self.run_text(text).stdout, "(?s)pending: no model.*0 passed, 0 failed, 3 skipped"
         )
@@ -193,8 +192,7 @@ class Conventions(Runner):
             (1, "has_error(function() error { 1 } end, { 2 })"),
         ):
             self.run_text(
-                HEAD
-                + f'local function raise() error "boom" end t.it("a", function() t.{call} end)',
+                fixture("raised_error", call=call),
                 code=code,
             )
 
@@ -203,34 +201,15 @@ class Conventions(Runner):
         self.file("", "lib/module.lua")
         self.file('require "module"', "user.lua")
         self.file("", "app.lua")
-        self.run_text(
-            HEAD
-            + """t.it("a", function()
-              local c <close> = t.cluster { n = 1, scripts = { { script = "user.lua", lua_path = "lib/?.lua" } } }
-              c:start()
-              t.ok(c:deploy("deployed", "app.lua", { trial_ms = 0 }))
-              for _, app in ipairs(t.ok(c:reload(1, { scripts = { "app.lua" } }))) do t.ne(app.outcome, "failed") end
-            end)"""
-        )
+        self.run_text(fixture("relative_scripts"))
 
     def test_both_forms_of_a_mock_accept_the_same_values(self):
-        self.run_text(
-            HEAD
-            + """t.it("a", function()
-              local c <close> = t.cluster { n = 1 }
-              c:program("daemon", { run_ms = math.huge })
-              c:http_server("http://a.example/", function() return { status = { 503, 200 } } end)
-              c:start()
-              for _, status in ipairs { 503, 200, 200 } do
-                t.eq(c:node(1):eval 'return mk.http.get("http://a.example/").status', status)
-              end
-            end)"""
-        )
+        self.run_text(fixture("mock_forms"))
 
 
 class Failures(Runner):
     def assert_fails(self, body, words, *flags, options="{}"):
-        text = HEAD + f't.it("it", function(mode)\n  {body}\nend, {options})\n'
+        text = fixture("one_test", body=body, options=options)
         output = self.run_text(text, *flags, code=1).stdout
         self.assertIn(words, output)
         return output
@@ -304,14 +283,8 @@ class Failures(Runner):
             ('t.cluster { mode = "reel" }', "'reel'; did you mean 'real'?"),
             ('t.cluster { mode = "real" }', "mode is 'real', but the test runs in 'sim'"),
         ]
-        text = (
-            HEAD
-            + "local c\n"
-            + "".join(
-                f't.it("it", function() c = t.cluster {{}}\n  {call}\nend)\n'
-                for call, _ in invalid_calls
-            )
-        )
+        tests = (fixture("invalid_call", call=call) for call, _ in invalid_calls)
+        text = fixture("invalid_calls", tests="".join(tests))
         output = self.run_text(text, code=1).stdout
         self.assertIn(f"0 passed, {len(invalid_calls)} failed", output)
         for number, (call, words) in enumerate(invalid_calls):
@@ -320,12 +293,10 @@ class Failures(Runner):
             self.assertIn(words, reported.group(1), call)
 
     def test_custom_event_names_are_accepted(self):
-        self.run_text(
-            HEAD + 't.it("it", function() t.eq(t.cluster {}:events { name = "a.b" }, {}) ' "end)\n"
-        )
+        self.run_text(fixture("custom_event"))
 
     def test_endless_loop_fails_only_its_test(self):
-        text = HEAD + 't.it("spins", function() while true do end end)\n' + PASSES
+        text = fixture("endless_test", test="spins")
         output = self.run_text(text, code=1).stdout
         self.assertIn("killed: exceeded the CPU time limit", output)
         self.assertIn("1 passed, 1 failed", output)
@@ -338,49 +309,43 @@ class Failures(Runner):
         )
 
     def test_failure_names_the_task_that_keeps_a_function_open(self):
-        script = "local mk = require 'moonkeeper'\nmk.lock.with('l', function()\n"
-        self.file(script + "mk.task.spawn(mk.task.sleep, 1e9) end)", "app.lua")
-        start = "local c <close> = t.cluster { n = 1, scripts = { 'app.lua' } } c:start() "
+        self.file(fixture("open_lock"), "app.lua")
         for failure in ["c:run_for(1000) t.fail 'no result'", "c:run_for(1e6)"]:
-            output = self.assert_fails(start + failure, "app.lua:3; if that is not intended")
+            output = self.assert_fails(
+                with_cluster(1, failure), "app.lua:3; if that is not intended"
+            )
             self.assertIn("cancel the task before returning", output)
 
     def test_failure_shows_the_clocks_if_the_script_has_read_one(self):
-        start = "local c <close> = t.cluster { n = 2, %s } c:start() c:wait_leader() "
-        app = start % "scripts = { 'app.lua' }"
-        skew = "local now = require('moonkeeper').time.wall_ms() "
-        skew += "c:set_wall(1, now + 5000) c:set_wall(2, now - 2000) "
+        skewed = with_cluster(2, fixture("skewed_clocks"))
         for call in "mk.time.wall_ms()", "os.time()", "os.date()":
-            self.file(f"local mk = require 'moonkeeper'\nlocal _ = {call}", "app.lua")
-            output = self.assert_fails(app + skew + "c:crash(1) t.fail 'late'", "app.lua:2 reads")
+            self.file(fixture("app", code=f"local _ = {call}"), "app.lua")
+            output = self.assert_fails(skewed, "app.lua:2 reads")
             self.assertRegex(output, r"is \+(4999|500[01]) ms on n1, -(1999|200[01]) ms on n2")
         self.file("require('moonkeeper').task.sleep_until(0) os.date('%c', 0)", "app.lua")
-        cron = "scripts = { 'bundled:cron' }, config = { jobs = { %s } }"
         job = "{ name = 'a', schedule = '0 0 1 1 *', argv = { 'a' } }"
-        for body in app, start % (cron % job):
-            output = self.assert_fails(body + "c:run_for(3000) t.fail 'late'", "late")
+        cron = "scripts = { 'bundled:cron' }, config = { jobs = { %s } }" % job
+        steps = "c:wait_leader() c:run_for(3000) t.fail 'late'"
+        for body in with_cluster(2, steps), with_cluster(2, steps, apps=cron):
+            output = self.assert_fails(body, "late")
             self.assertNotIn("reads the wall clock", output)
 
     def test_failure_omits_the_clocks_if_they_agree_or_the_script_has_a_mistake(self):
-        start = "local c <close> = t.cluster { n = %d, scripts = { 'app.lua' } } c:start() "
         script = "os.time() require('moonkeeper').timer.after(500, function() %s end)"
         for nodes, step, code, is_shown in (
             (2, "", "error 'late'", True),
             (1, "", "error 'late'", True),
-            (2, "c:set_wall(nil, 1800000000000) ", "error 'late'", False),
+            (2, "c:set_wall(nil, 1800000000000)", "error 'late'", False),
             (2, "", "return #nil", False),
         ):
             self.file(script % code, "app.lua")
-            output = self.assert_fails(start % nodes + step + "c:run_for(1000)", "uncaught error")
+            output = self.assert_fails(
+                with_cluster(nodes, f"{step} c:run_for(1000)"), "uncaught error"
+            )
             self.assertEqual("reads the wall clock" in output, is_shown, output)
 
     def test_repeated_error_is_printed_once_with_a_count_and_its_frames(self):
-        script = """local mk, count = require "moonkeeper", 0
-        local function fail() count = count + 1 error("order " .. count, 2) end
-        mk.timer.every(1000, function() fail() end)
-        mk.timer.every(1000, function() fail() end)
-        mk.timer.every(3000, function() mk.log.info "tick" end)"""
-        self.file(script, "app.lua")
+        self.file(fixture("repeated_error"), "app.lua")
         body = "local c = t.cluster { n = 2, scripts = { 'app.lua' } } c:start() c:run_for(6500)"
         events = self.assert_fails(body, "uncaught error").partition("recent events")[2]
         for line in 3, 4:
@@ -391,7 +356,7 @@ class Failures(Runner):
         self.assertNotIn("\\n", events)
 
     def test_output_of_a_passing_test_is_shown_on_request(self):
-        text = HEAD + 't.it("prints", function() print "hello" end, { seeds = 3 })\n'
+        text = fixture("prints")
         self.assertNotIn("hello", self.run_text(text).stdout)
         self.assertEqual(self.run_text(text, "--show-output").stdout.count("hello"), 1)
         self.assert_usage_error("--format", self.file(text), "--show-output", "--format", "tap")
@@ -404,13 +369,13 @@ class Failures(Runner):
         )
 
     def test_memory_exhaustion_fails_only_its_test(self):
-        text = HEAD + 't.it("eats", function() local s = "x" while true do s = s .. s end end)\n'
-        output = self.run_text(text + PASSES, code=1).stdout
+        text = fixture("eats_memory")
+        output = self.run_text(text, code=1).stdout
         self.assertIn("not enough memory", output)
         self.assertIn("1 passed, 1 failed", output)
 
     def test_a_process_that_dies_is_reported_with_its_test(self):
-        text = HEAD + 't.it("dies", function() while true do end end)\n' + PASSES
+        text = fixture("endless_test", test="dies")
         with subprocess.Popen(
             [BINARY, "test", self.file(text), "--jobs", "1"],
             stdout=subprocess.PIPE,
@@ -438,20 +403,19 @@ class Strictness(Runner):
     """A test must not pass although it has verified less than its author thinks."""
 
     def run_app(self, app, body, *flags, code):
-        self.file('local mk = require "moonkeeper"\n' + app, "app.lua")
-        text = f"""{HEAD}local mk = require "moonkeeper"
-t.it("it", function()
-  local c <close> = t.cluster {{ n = 1, scripts = {{ "app.lua" }} }}
-  c:http_server("http://a/", {{}}) c:program("job", {{ run_ms = 1 }}) c:start() c:run_for(500)
-  {body}
-end)"""
+        self.file(fixture("app", code=app), "app.lua")
+        text = fixture("test_of_app", body=body)
         return self.run_text(text, *flags, code=code).stdout
 
     def test_task_that_is_still_running_fails_the_test(self):
         output = self.run_app("", "mk.task.spawn(c.run_for, c, 1000)", code=1)
         self.assertRegex(output, r"test.lua:6: this task .* join, .* mk.task.spawn_daemon")
-        for ending in "spawn(%s):join()", "spawn(%s):cancel()", "spawn_daemon(%s)":
-            self.run_app("", "mk.task." + ending % "c.run_for, c, 1000", code=0)
+        for ending in (
+            "mk.task.spawn(%s):join()",
+            "mk.task.spawn(%s):cancel()",
+            "mk.task.spawn_daemon(%s)",
+        ):
+            self.run_app("", ending % "c.run_for, c, 1000", code=0)
         self.run_app("", "local _ <close> = mk.task.spawn(c.run_for, c, 1000)", code=0)
 
     def test_timer_that_is_still_pending_fails_the_test(self):
@@ -470,12 +434,7 @@ end)"""
             self.run_app("", ended, code=0)
 
     def test_timer_may_end_the_last_wait_of_the_test(self):
-        test = """t.it("it", function()
-          local done = mk.task.event()
-          mk.timer.after(10, function() done:set() end)
-          done:wait()
-        end)"""
-        self.run_text(f'{HEAD}local mk = require "moonkeeper"\n{test}', code=0)
+        self.run_text(fixture("timer_ends_wait"), code=0)
 
     def test_timer_of_a_mock_may_be_pending_but_must_not_fail(self):
         body = """c:http_server("http://b/", function() mk.timer.after(%s) return {} end)
@@ -494,18 +453,12 @@ end)"""
     def test_error_of_a_daemon_fails_the_test(self):
         output = self.run_app("", "mk.task.spawn_daemon(t.eq, 1, 2) c:run_for(1)", code=1)
         self.assertIn("got 1, expected 2", output.split("test output")[0])
-        workload = (
-            "mk.task.spawn_daemon(function() while true do c:node(1):term() c:run_for(1) end end)"
-        )
-        self.run_app("", workload + " c:close() c:run_for(10)", code=0)
+        self.run_app("", fixture("daemon_outlives_cluster"), code=0)
 
     def test_daemon_may_fail_only_because_its_cluster_is_closed(self):
-        other = "local other <close> = t.cluster { n = 1 } other:start() "
-        write = "while true do t.ok(c:propose('kv', 'set', { key = 'k', value = 1 })) end"
-        workload = f"mk.task.spawn_daemon(function() {write} end) c:run_for(5) "
-        self.run_app("", other + workload + "c:close() other:run_for(100)", code=0)
-        mistake = "mk.task.sleep(1) mk.task.spawn_daemon(t.eq, 1, 2) mk.task.sleep(1)"
-        self.run_app("", "c:close() " + mistake, code=1)
+        self.run_app("", fixture("daemon_writes_to_closed_cluster"), code=0)
+        mistake = "c:close() mk.task.sleep(1) mk.task.spawn_daemon(t.eq, 1, 2) mk.task.sleep(1)"
+        self.run_app("", mistake, code=1)
 
     def test_programming_error_of_a_queued_function_fails_the_test(self):
         app = 'local q = mk.queue "q" q:define("k", function(args) %s end) mk.task.spawn(q.submit, q, "k")'
@@ -576,7 +529,7 @@ end)"""
         body_of_seed = body % 'require("moonkeeper.core").config().seed == 2'
         self.run_app(app, body_of_seed, "--seeds", "3", code=0)
         self.run_app(app, body_of_seed, "--seed", "3", code=1)
-        searched = "c:explore { for_ms = 500, runs = 8, faults = { 'crash' } } " + body
+        searched = f"c:explore {{ for_ms = 500, runs = 8, faults = {{ 'crash' }} }} {body}"
         self.run_app(app, searched % "c:node(1):term() > 1", code=0)
         self.run_app(app, searched % "false", code=1)
 
@@ -591,41 +544,33 @@ end)"""
         return set(orders)
 
     def test_seed_determines_the_order_of_string_keys_in_an_app(self):
-        walk = "(function(t) local s = '' for k in %s do s = s .. k end return s end) "
-        walk += "{ [9] = 1, [-1] = 1, [5] = 1, a = 1, b = 1, c = 1, d = 1 }"
-        orders = self.list_orders(walk % "pairs(t)")
+        with_pairs = fixture("key_order", iterator="pairs(t)")
+        orders = self.list_orders(with_pairs)
         self.assertGreater(len(orders), 2)
         self.assertEqual({order[:4] + "".join(sorted(order[4:])) for order in orders}, {"-159abcd"})
-        self.assertEqual(self.list_orders(walk % "next, t"), orders)
-        source = "return " + walk % "pairs(t)"
+        self.assertEqual(self.list_orders(fixture("key_order", iterator="next, t")), orders)
+        source = f"return {with_pairs}"
         body = f"t.eq({{ load([[{source}]])(), c:node(1):eval [[{source}]] }}, {{ '-159abcd', '-159abcd' }})"
         self.run_app("", body, "--seeds", "3", code=0)
 
     def test_long_sort_is_reproducible(self):
         # The smallest elements are where Lua looks for its first pivot, so it then picks one at random.
-        sort = """(function()
-          local list = {}
-          for i = 1, 2000 do list[i] = { key = 10 + i % 7, id = i } end
-          list[1].key, list[1000].key, list[2000].key = 1, 2, 3
-          table.sort(list, function(a, b) return a.key < b.key end)
-          for i = 2, 2000 do assert(list[i - 1].key <= list[i].key) end
-          assert(not pcall(table.sort, list, function(a, b) return a.key <= b.key end))
-          return list[100].id .. " " .. list[1500].id
-        end)()"""
-        self.assertEqual(len(self.list_orders(sort)), 1)
+        self.assertEqual(len(self.list_orders(fixture("long_sort"))), 1)
 
     def test_failure_says_if_an_order_depends_on_addresses(self):
         for iterator in "pairs(%s)", "next, %s":
             loop = "for _ in %s do end " % iterator
             unordered = loop % "{ [print] = 1, [{}] = 2 }"
             self.assertIn("app.lua:2 uses pairs", self.run_app(unordered, "t.fail()", code=1))
-            self.assertIn("test.lua:6 uses pairs", self.run_app("", unordered + "t.fail()", code=1))
+            self.assertIn(
+                "test.lua:6 uses pairs", self.run_app("", f"{unordered} t.fail()", code=1)
+            )
             self.assertNotIn("pairs", self.run_app(loop % "{ 1, a = 2 }", "t.fail()", code=1))
 
 
 class Formats(Runner):
     def test_tap_output(self):
-        output = self.run_text(TWO + SKIPS, "--format", "tap", code=1).stdout
+        output = self.run_text(fixture("three_outcomes"), "--format", "tap", code=1).stdout
         lines = [line for line in output.splitlines() if not line.startswith("  ")]
         path = os.path.join(self.directory, "test.lua")
         self.assertEqual(
@@ -642,19 +587,12 @@ class Formats(Runner):
 
     @unittest.skipUnless(shutil.which("prove"), "requires prove")
     def test_prove_accepts_the_tap_output(self):
-        fails = """t.it("fails # todo", function()
-          t.cluster { n = 1 }:start()
-          print "a"
-          t.fail "first\\n\\n...\\n  last"
-        end)
-        t.it("is pending", function() t.pending "first\\nok 9" end)
-        """
-        path = self.file(self.run_text(HEAD + fails + PASSES, "--format", "tap", code=1).stdout)
+        path = self.file(self.run_text(fixture("tap_escapes"), "--format", "tap", code=1).stdout)
         output = subprocess.run(["prove", "--exec", "cat", path], capture_output=True, text=True)
         self.assertRegex(output.stdout, r"Tests: 3 Failed: 1\)\n  Failed test:  1\nFiles=1")
 
     def test_junit_output(self):
-        output = self.run_text(TWO + SKIPS, "--format", "junit", code=1).stdout
+        output = self.run_text(fixture("three_outcomes"), "--format", "junit", code=1).stdout
         suites = xml.etree.ElementTree.fromstring(output)
         self.assertEqual([suites.get(k) for k in ("tests", "failures", "skipped")], ["3", "1", "1"])
         cases = suites.findall("./testsuite/testcase")
@@ -665,32 +603,6 @@ class Formats(Runner):
 
 class Readme(Runner):
     """Runs the examples in lua/guide/testing.md and lua/reference/queues.md."""
-
-    INVOICES = """local mk = require "moonkeeper"
-      mk.while_leader("%s", function(lead)
-        while true do
-          local counters = {}
-          for _, item in ipairs(assert(mk.kv.list "count")) do counters[item.key] = item.value end
-          local number = (counters.KEY or counters.count or 0) + 1
-          assert(mk.kv.set("KEY", number, { fence = lead }))
-          mk.http.post("http://mail.example/" .. number, { timeout_ms = 1000 })
-          mk.task.sleep(500)
-        end
-      end)"""
-
-    # A paused leader can send the request of its hook after its successor has sent one.
-    STALE_DNS = """local mk = require "moonkeeper"
-      mk.on("leader_elected", function(ev)
-        if not ev.is_self then return end
-        mk.http.post("http://dns.example/", { body = ev.leader_id, timeout_ms = 2000 })
-      end)"""
-    REPEATED_DNS = """local mk = require "moonkeeper"
-      mk.while_leader("dns", function()
-        while true do
-          mk.http.post("http://dns.example/", { body = mk.info().id, timeout_ms = 1000 })
-          mk.task.sleep(1000)
-        end
-      end)"""
 
     def test_every_example_passes(self):
         tests = self.save_examples(counter="count")
@@ -706,7 +618,7 @@ class Readme(Runner):
 
     def test_the_incident_example_finds_the_stale_record(self):
         self.save_examples(counter="count")
-        self.file(self.STALE_DNS, "dns.lua")
+        self.file(fixture("stale_dns"), "dns.lua")
         output = self.run_examples("incident_test.lua", code=1)
         self.assertRegex(output, r"n\d was paused before POST http://dns.example/")
         self.assertNotIn("crash", output, "the schedule has a fault that the test does not permit")
@@ -718,24 +630,13 @@ class Readme(Runner):
             )
         ) as f:
             app = self.file(re.search(r"(?s)```lua\n(.*?)```", f.read())[1], "images.lua")
-        self.run_text(
-            """local t = require "moonkeeper.test"
-          t.it("resizes", function()
-            local c <close> = t.cluster { scripts = { "APP" } }
-            c:start()
-            c:run_for(2000)
-            local task = t.ok(c:query("mk.jobs", "run", { queue = "images", kind = "resize", key = "photo-17" }))
-            t.eq(task.result, { width = 400, attempt = 1 })
-          end)""".replace(
-                "APP", app
-            )
-        )
+        self.run_text(fixture("queue_example", app=app))
 
     def save_examples(self, counter):
         """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""
-        self.file(self.INVOICES.replace("KEY", "count") % "invoices", "invoices_previous.lua")
-        self.file(self.INVOICES.replace("KEY", counter) % "sender", "invoices.lua")
-        self.file(self.REPEATED_DNS, "dns.lua")
+        self.file(fixture("invoices", key="count", work="invoices"), "invoices_previous.lua")
+        self.file(fixture("invoices", key=counter, work="sender"), "invoices.lua")
+        self.file(fixture("repeated_dns"), "dns.lua")
         with open(
             os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/guide/testing.md")
         ) as f:
