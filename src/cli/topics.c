@@ -136,7 +136,7 @@ static void list_problems(struct topic_rows *rows)
         if ((kind->flags & PROBLEM_FLAG_REDUNDANCY) != 0) {
             impact = " Only redundancy is lost.";
         } else if ((kind->flags & PROBLEM_FLAG_LOCAL) != 0) {
-            impact = " On a follower, only redundancy is lost.";
+            impact = " Node-local.";
         }
         struct buffer help = {0};
         buffer_add_format(&help, "%s.%s ", kind->description, impact);
@@ -148,14 +148,15 @@ static void list_problems(struct topic_rows *rows)
 }
 
 const struct topic topics[] = {
-    {"config", "node settings and their defaults", list_config},
-    {"hook-events", "hook events (* can be replayed)", list_events},
-    {"errors", "error codes (err.code) for Lua and clients", list_errors},
-    {"error-reasons", "values of err.reason in Lua", list_reasons},
-    {"problems", "health problems and their remedies", list_problems},
-    {"http", "HTTP endpoints", list_http},
-    {"permissions", "user permissions", list_permissions},
-    {"methods", "MessagePack-RPC methods", list_methods},
+    {"config", "node settings and their defaults", list_config, NULL},
+    {"hook-events", "hook events (* can be replayed)", list_events, NULL},
+    {"errors", "error codes (err.code) for Lua and clients", list_errors, NULL},
+    {"error-reasons", "values of err.reason in Lua", list_reasons, NULL},
+    {"problems", "health problems and their remedies", list_problems,
+     "A node-local problem on a follower costs only redundancy."},
+    {"http", "HTTP endpoints", list_http, NULL},
+    {"permissions", "user permissions", list_permissions, NULL},
+    {"methods", "MessagePack-RPC methods", list_methods, NULL},
 };
 const size_t topics_count = sizeof topics / sizeof topics[0];
 
@@ -209,6 +210,9 @@ int topic_print(const struct cli *cli, const struct topic *topic)
 {
     if (cli->output != OUTPUT_JSON) {
         printf("moonkeeper help %s: %s\n\n", topic->name, topic->summary);
+        if (topic->legend != NULL) {
+            printf("%s\n\n", topic->legend);
+        }
         topic->list(&(struct topic_rows){.as_text = true});
         return EXIT_OK;
     }

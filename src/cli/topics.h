@@ -17,6 +17,7 @@ struct topic {
     const char *name;
     const char *summary; /* one-line summary */
     void (*list)(struct topic_rows *rows);
+    const char *legend; /* explanation of the tags in the rows, or NULL */
 };
 extern const struct topic topics[];
 extern const size_t topics_count;
