@@ -30,7 +30,9 @@ return {
   -- host = "moon1.example.com",
 
   -- Advertised addresses including ports, for use behind a NAT device that also translates ports.
-  -- advertise = { peer = "203.0.113.1:17118", client = "203.0.113.1:17117", http = "203.0.113.1:17119" },
+  -- advertise = {
+  --   peer = "203.0.113.1:17118", client = "203.0.113.1:17117", http = "203.0.113.1:17119",
+  -- },
 
   -- Listen addresses for MessagePack-RPC clients (default: from `members`) and HTTP ("off" disables
   -- it). Non-loopback addresses require TLS: clients authenticate with a token (moonkeeper users
