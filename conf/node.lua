@@ -46,8 +46,9 @@ return {
   -- with `openssl rand -hex 32`. It is not needed after bootstrap or to join with a token.
   -- secret = "...",
 
-  -- Alternatively, the secret can be supplied in a file or in MOONKEEPER_SECRET. In that case, a deadline
-  -- (bootstrap_until) is required, after which a node with an empty data directory needs a join token.
+  -- Alternatively, the secret can be supplied in a file or in MOONKEEPER_SECRET. In that case, a
+  -- deadline (bootstrap_until) is required, after which a node with an empty data directory needs a
+  -- join token.
   -- See "Bootstrapping and joining with start" in guide/setup.md.
   -- secret_file = "/run/secrets/bootstrap",
   -- bootstrap_until = "2027-01-31T12:00:00Z",
@@ -63,14 +64,15 @@ return {
   -- },
 
   -- By default, local-only listeners require no token, but only root and the node's own user can
-  -- run programs or change the cluster. If this option is true, all other users need a token for every
-  -- request.
+  -- run programs or change the cluster. If this option is true, all other users need a token for
+  -- every request.
   tokens = false,
   open_metrics = false, -- If true, /metrics requires no token.
 
   -- Additional names of the HTTP listener, such as the name of a load balancer. The generated
-  -- certificate lists them along with the node's addresses, its host name and localhost. Unless both
-  -- TLS and tokens are in use, requests for other names are rejected, except for health checks.
+  -- certificate lists them along with the node's addresses, its host name and localhost. Unless
+  -- both TLS and tokens are in use, requests for other names are rejected, except for health
+  -- checks.
   -- http_names = { "moon.example.com" },
 
   -- Proxies for HTTP requests made by scripts. Default: the environment variables of the same
@@ -79,13 +81,13 @@ return {
   -- https_proxy = "http://proxy.example.com:3128",
   -- no_proxy = "localhost,127.0.0.0/8,.example.com", -- "*" disables all proxies
 
-  -- Directory for the log, term, vote and node identity. Each node needs its own directory. A node that loses
-  -- this directory must not restart under the same ID, because it no longer has a record of the votes that it
-  -- cast or the entries that it acknowledged.
+  -- Directory for the log, term, vote and node identity. Each node needs its own directory. A node
+  -- that loses this directory must not restart under the same ID, because it no longer has a record
+  -- of the votes that it cast or the entries that it acknowledged.
   data_dir = "data/n1",
 
-  -- The range of the randomized election timeout, and the heartbeat interval. The interval should be at most
-  -- a third of the minimum timeout. See guide/timeouts.md.
+  -- The range of the randomized election timeout, and the heartbeat interval. The interval should
+  -- be at most a third of the minimum timeout. See guide/timeouts.md.
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 
@@ -128,8 +130,8 @@ return {
 
   -- The node saves a snapshot when the log has grown by `entries` or `bytes` (0 disables a
   -- trigger), and on `moonkeeper snapshot save`. Compaction retains keep_entries entries, as far as
-  -- they fit in keep_bytes, plus hold_bytes, so that a member and its commit hooks can catch up after
-  -- an outage.
+  -- they fit in keep_bytes, plus hold_bytes, so that a member and its commit hooks can catch up
+  -- after an outage.
   snapshot = {
     entries = 200000,
     bytes = 64 * 1024 * 1024,

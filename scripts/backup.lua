@@ -1,16 +1,18 @@
 -- backup: scheduled backups of the cluster state. See scripts/backup.md for settings and
 -- guarantees.
 --
--- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and then runs
--- the optional upload command. The time of the last backup is stored in kv so that a new leader can make up
--- for a missed backup. backup.monitor uses this record to report health problems and metrics.
+-- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and
+-- then runs the optional upload command. The time of the last backup is stored in kv so that a new
+-- leader can make up for a missed backup. backup.monitor uses this record to report health problems
+-- and metrics.
 local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local CLOCK_POLL_MS = 1000 -- polling interval while the wall clock is wrong
 local PROBE_MS = 1000 -- interval for checking the directory during a backup
-local AHEAD_MS = 60000 -- A recorded time that is further ahead of the clock counts as being in the future.
+-- A recorded time that is further ahead of the clock counts as being in the future.
+local AHEAD_MS = 60000
 local RETRY_MS = 60000 -- first delay of the exponential backoff
 local RETRY_MAX_MS = 3600000
 local OUTPUT_BYTES = 512 -- output of a failed command that is reported
@@ -61,7 +63,8 @@ end)
 local KEY = settings.prefix .. "/last"
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 
--- Returns the stdout of the command, or nil and an error message. `user` and `stdin_file` are optional.
+-- Returns the stdout of the command, or nil and an error message. `user` and `stdin_file` are
+-- optional.
 local function run(label, argv, user, stdin_file)
   local result, err = mk.exec.run(argv, {
     user = user,
@@ -85,9 +88,9 @@ local function run(label, argv, user, stdin_file)
   return nil, mk.unstable.private_output.describe(failure, output)
 end
 
--- Lists the backup directory in order to expose a hung mount, and returns true unless that blocks. The backup
--- command would merely wait for timeout_ms, by default an hour, whereas `status` reports a file call of an
--- app that blocks.
+-- Lists the backup directory in order to expose a hung mount, and returns true unless that blocks.
+-- The backup command would merely wait for timeout_ms, by default an hour, whereas `status` reports
+-- a file call of an app that blocks.
 local function probe_directory()
   -- mk.fs rejects a path with an empty, "." or ".." component.
   local path = settings.directory:gsub("/+", "/"):gsub("(.)/$", "%1")
@@ -99,10 +102,12 @@ local function probe_directory()
   return true
 end
 
--- Runs `moonkeeper backup` with these arguments. Returns the file path, or nil and an error message.
+-- Runs `moonkeeper backup` with these arguments. Returns the file path, or nil and an error
+-- message.
 local function run_backup(...)
   local argv = { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... }
-  -- A process that waits for a hung mount can be unkillable, and would then delay a leadership transfer.
+  -- A process that waits for a hung mount can be unkillable, and would then delay a leadership
+  -- transfer.
   if not mk.task.with_timeout(settings.timeout_ms, probe_directory) then
     return nil, "the directory does not respond"
   end
@@ -119,8 +124,8 @@ local function save(lead, last)
   assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
 end
 
--- Returns true if an attempt has already been made for the current scheduled time. An attempt whose time is
--- in the future does not count.
+-- Returns true if an attempt has already been made for the current scheduled time. An attempt whose
+-- time is in the future does not count.
 local function is_retry(pending, now_ms)
   if not pending or pending.at_ms > now_ms + AHEAD_MS then
     return false
@@ -130,8 +135,8 @@ end
 
 -- Returns the path of the backup for the current scheduled time, or nil and an error message.
 --
--- Only the first attempt applies `keep`, and a retry reuses the file if this host can read it. Retries would
--- otherwise displace the older backups. Updates last.pending and saves the record.
+-- Only the first attempt applies `keep`, and a retry reuses the file if this host can read it.
+-- Retries would otherwise displace the older backups. Updates last.pending and saves the record.
 local function obtain_file(lead, last, now_ms)
   local file, reason
   if is_retry(last.pending, now_ms) then
@@ -158,12 +163,13 @@ end
 local function upload(file)
   local argv = {}
   for _, arg in ipairs(settings.argv) do
-    -- The pattern also matches the shell's ${name}, which is not in the table and thus stays as it is.
+    -- The pattern also matches the shell's ${name}, which is not in the table and thus stays as it
+    -- is.
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
   local label = mk.unstable.config.conceal(settings.argv[1])
-  -- The file itself becomes stdin. A pipe would end if the node crashed, and the command would take a part of
-  -- the file for the whole.
+  -- The file itself becomes stdin. A pipe would end if the node crashed, and the command would take
+  -- a part of the file for the whole.
   local uploaded, reason = run(label, argv, settings.user, file)
   if not uploaded then
     return nil, reason
@@ -186,8 +192,8 @@ local function load_last(lead, now_ms)
   return last
 end
 
--- Tries to take a backup and stores the outcome in the replicated record. Returns the file path, or nil and
--- an error message.
+-- Tries to take a backup and stores the outcome in the replicated record. Returns the file path, or
+-- nil and an error message.
 local function attempt_backup(lead, last, now_ms)
   local started_ms = mk.time.now_ms()
   local file, reason = obtain_file(lead, last, now_ms)

@@ -1,9 +1,9 @@
--- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for settings and
--- guarantees, and lua/guide/tutorial.md for a simplified implementation.
+-- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for settings
+-- and guarantees, and lua/guide/tutorial.md for a simplified implementation.
 --
--- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an mk.queue,
--- that is, a kind whose runs execute one at a time. The queue places, executes, retries and records the runs.
--- This script decides which slots become runs.
+-- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an
+-- mk.queue, that is, a kind whose runs execute one at a time. The queue places, executes, retries
+-- and records the runs. This script decides which slots become runs.
 --
 --   cron.scheduler   submits the due slots of each job, on the leader
 --   cron.plan        catch-up policies
@@ -137,8 +137,8 @@ local queue = mk.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name
 local scheduler = Scheduler.new(queue, configured)
 
--- Returns the definition of a job's kind. Its `details` are replicated, so they omit the command, whose
--- arguments can contain secrets.
+-- Returns the definition of a job's kind. Its `details` are replicated, so they omit the command,
+-- whose arguments can contain secrets.
 local function build_definition(job)
   local definition = {
     leader = job.spread and "equal" or "prefer",
@@ -182,12 +182,12 @@ local function prepare(run)
   return values, env
 end
 
--- After a shutdown of all nodes, a run can look interrupted although its node has saved a success that it has
--- yet to report. Returns how long the retry waits for that node to return.
+-- After a shutdown of all nodes, a run can look interrupted although its node has saved a success
+-- that it has yet to report. Returns how long the retry waits for that node to return.
 --
--- The retry must not displace the next slot. The queue calls this function repeatedly and compares the time
--- that it has waited with the result. If the next slot is 4 min away, the wait thus ends after 2 min, when
--- the time waited equals the time left.
+-- The retry must not displace the next slot. The queue calls this function repeatedly and compares
+-- the time that it has waited with the result. If the next slot is 4 min away, the wait thus ends
+-- after 2 min, when the time waited equals the time left.
 local function patience_ms(name)
   local job = configured[name]
   local now_ms = mk.time.wall_ms()
@@ -198,8 +198,8 @@ local function patience_ms(name)
   return math.min(RETURN_MS, (next_ms or math.huge) - now_ms)
 end
 
--- Applies the settings to the queue and to `configured`. All jobs are checked before any is changed. A run in
--- progress is not affected.
+-- Applies the settings to the queue and to `configured`. All jobs are checked before any is
+-- changed. A run in progress is not affected.
 local function apply(new)
   if new.max_per_node and new.concurrency then
     error("config: concurrency is the former name of max_per_node; remove concurrency", 0)
@@ -212,8 +212,8 @@ local function apply(new)
     if not is_same then
       definitions[job.name] = build_definition(job)
     end
-    -- Many jobs could exceed the CPU budget. mk.task.checkpoint() is no alternative, because it would end the
-    -- check that precedes a deployment.
+    -- Many jobs could exceed the CPU budget. mk.task.checkpoint() is no alternative, because it
+    -- would end the check that precedes a deployment.
     mk.unstable.task.reset_budget()
   end
   queue:configure {
@@ -259,8 +259,8 @@ mk.unstable.config.on_list_change("jobs", "name", apply, {
   fixed = { "prefix", "handlers_dir" },
 })
 
--- The arguments of a job can contain secrets, so they are not stored in the queue. The dashboard finds this
--- app by its prefix and asks for them.
+-- The arguments of a job can contain secrets, so they are not stored in the queue. The dashboard
+-- finds this app by its prefix and asks for them.
 mk.unstable.health.publish("cron", { prefix = settings.prefix })
 mk.command("argv", function(names)
   local rows = mk.array {}

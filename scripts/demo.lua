@@ -1,5 +1,5 @@
--- Script for `moonkeeper demo`. Logs the hooks that fire on each node, and runs a job on the leader. After a
--- failover, the new leader resumes the job from its last checkpoint.
+-- Script for `moonkeeper demo`. Logs the hooks that fire on each node, and runs a job on the
+-- leader. After a failover, the new leader resumes the job from its last checkpoint.
 local mk = require "moonkeeper"
 
 local PROGRESS = "demo/progress"
@@ -17,7 +17,8 @@ mk.on("leader_lost", function(ev)
   mk.log.info("hook leader_lost", { leader = ev.last_leader_id, reason = ev.reason })
 end)
 
--- Only recent commits are logged, because a restarted node also receives all commits that it missed.
+-- Only recent commits are logged, because a restarted node also receives all commits that it
+-- missed.
 mk.on("commit", function(ev)
   local is_bookkeeping = ev.args.key:find "^demo/" or ev.args.key:find "^lock/"
   if mk.time.wall_ms() - ev.time_ms < RECENT_MS and not is_bookkeeping then
@@ -26,8 +27,8 @@ mk.on("commit", function(ev)
   end
 end, { machine = "kv", cmd = "set" })
 
--- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
--- cannot store a checkpoint. Returns nil and an error on failure.
+-- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former
+-- leader cannot store a checkpoint. Returns nil and an error on failure.
 local function run_step()
   local progress, err = mk.kv.get(PROGRESS)
   if err then

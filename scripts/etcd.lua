@@ -27,8 +27,9 @@ local config = mk.config.declare {
   stall_timeout_ms = { type = "integer", default = 30000, min = 100 },
 }
 
--- Each connected client keeps about 30 KiB in the heap, so a large fleet needs more than the usual limit. The
--- limit must be raised before the modules below are loaded, because etcd.capacity reads it then.
+-- Each connected client keeps about 30 KiB in the heap, so a large fleet needs more than the usual
+-- limit. The limit must be raised before the modules below are loaded, because etcd.capacity reads
+-- it then.
 require("moonkeeper.core").double_heap_limit()
 -- The actions of this app are the requests of its clients, so its trace has only errors.
 require("moonkeeper.core").trace_only_errors()
@@ -52,12 +53,13 @@ local function serve_watches(stream)
   watch.serve(stream, config.progress_interval_ms)
 end
 
---- Each method defines exactly one handler. Requests and responses are tables whose fields are defined in
---- etcd.proto.
+--- Each method defines exactly one handler. Requests and responses are tables whose fields are
+--- defined in etcd.proto.
 ---@class etcd.Method
 ---@field [integer] string Paths in the JSON gateway.
 ---@field unary? fun(request: table, req: table): table|function A handler that must wait for a long time
----  returns a function that does so and returns the response. The call then has the limits of a stream.
+---  returns a function that does so and returns the response. The call then has the limits of a
+---  stream.
 ---@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a separate scope.
 ---@field open? fun(stream: etcd.Stream) Runs before `stream`, and before the client's later calls start.
 ---@field is_renewal? boolean Whether the stream renews leases. It may use reserved capacity, and in the JSON
@@ -102,7 +104,8 @@ local methods = {
   ["Health/Check"] = { unary = health.check, is_public = true },
   ["Health/Watch"] = { stream = health.watch, is_public = true },
 }
--- The schema has all services in the package etcdserverpb, but clients call these three in other packages.
+-- The schema has all services in the package etcdserverpb, but clients call these three in other
+-- packages.
 local PACKAGES = { Lock = "v3lockpb", Election = "v3electionpb", Health = "grpc.health.v1" }
 
 local by_grpc_path = {}
@@ -145,8 +148,8 @@ mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
 -- The health is read with the script's permissions, because probes have no token.
 mk.http.route("GRPC", "/grpc.health.v1.Health/:method", serve_grpc, { permission = "public" })
 
--- A user's requests are queued per route. Renewals must not wait behind writes, so they have separate routes,
--- in both protocols.
+-- A user's requests are queued per route. Renewals must not wait behind writes, so they have
+-- separate routes, in both protocols.
 local KEEP_ALIVE = methods["Lease/LeaseKeepAlive"]
 mk.http.route("GRPC", "/etcdserverpb.Lease/LeaseKeepAlive", function(req)
   return grpc.serve(KEEP_ALIVE, req)

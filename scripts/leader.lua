@@ -1,8 +1,8 @@
 -- leader: runs programs on the leader. See scripts/leader.md for the settings.
 --
--- The script only starts each program and reports its exit as an error. mk.while_leader does the rest: it
--- stops the program before another node can lead, restarts it after an error, and moves the leadership if
--- the errors continue.
+-- The script only starts each program and reports its exit as an error. mk.while_leader does the
+-- rest: it stops the program before another node can lead, restarts it after an error, and moves
+-- the leadership if the errors continue.
 local mk = require "moonkeeper"
 
 local KILL_MS = 1000 -- time for a killed process to exit

@@ -25,7 +25,8 @@ local settings = mk.config.declare({
   permission = { type = "string" },
 }, { local_settings = { "path", "permission", "timeout_ms", "keep" } })
 
-local STORED = settings.prefix .. "/stored/" -- requests without an idempotency key, in order of arrival
+-- requests without an idempotency key, in order of arrival
+local STORED = settings.prefix .. "/stored/"
 local NAMED = settings.prefix .. "/named/" -- the other requests, by idempotency key
 local NAME_BYTES_MAX = 255 -- length of an idempotency key
 local RESPONSE_MS = 1000 -- time to send a response after timeout_ms has passed
@@ -48,8 +49,8 @@ local function error_response(status, code, message)
   return json_response(status, { error = { code = code, message = message } })
 end
 
--- Returns true if two requests have the same method, query and body. `stored` may be any table, because
--- another user may have replaced the value.
+-- Returns true if two requests have the same method, query and body. `stored` may be any table,
+-- because another user may have replaced the value.
 local function is_same_request(stored, received)
   if type(stored.query) ~= "table" then
     return false
@@ -85,8 +86,8 @@ local function store_named(key, value)
   return nil, get_err or err
 end
 
--- Stores a request with one command, which a follower forwards to the leader. Returns a table with the
--- `key` of the request, or nil and an error.
+-- Stores a request with one command, which a follower forwards to the leader. Returns a table with
+-- the `key` of the request, or nil and an error.
 local function store(req, idempotency_key)
   local value = { method = req.method, query = req.query, body = req.body, node = mk.info().id }
   if idempotency_key then

@@ -1,5 +1,5 @@
--- service: runs groups of virtual IP addresses and systemd units, each on at most one healthy node. See
--- scripts/service.md for settings and guarantees. bundled:vip uses the same modules.
+-- service: runs groups of virtual IP addresses and systemd units, each on at most one healthy node.
+-- See scripts/service.md for settings and guarantees. bundled:vip uses the same modules.
 --
 --   service.schema      the settings that both scripts have
 --   service.group       the singleton of a group, and the inspection of its parts on every node

@@ -152,8 +152,8 @@ local function build_definition(new, name, kind)
   return definition
 end
 
--- Applies the settings to the queue. All kinds are checked before any is changed. Running tasks are not
--- affected.
+-- Applies the settings to the queue. All kinds are checked before any is changed. Running tasks are
+-- not affected.
 local function apply(new)
   local conflict = mk.unstable.lease.defaults.find_tolerance_error(new)
   if conflict then

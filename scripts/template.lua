@@ -1,8 +1,8 @@
--- template: keeps configuration files equal to the renderings of templates, and reloads their services. See
--- scripts/template.md for settings and guarantees.
+-- template: keeps configuration files equal to the renderings of templates, and reloads their
+-- services. See scripts/template.md for settings and guarantees.
 --
--- The unit of work is a *service*: the templates that have the same account, and the same `unit` or `reload`.
--- Each service has one task, which updates all of its files together.
+-- The unit of work is a *service*: the templates that have the same account, and the same `unit` or
+-- `reload`. Each service has one task, which updates all of its files together.
 --
 --   template.settings      the schema, and how templates form services
 --   template.service       when a service is updated, and what `status` and a trial learn about it
@@ -35,7 +35,8 @@ local function wake_all()
   end
 end
 
--- Returns the health problems. The first destination of a service serves as the subject of its problem.
+-- Returns the health problems. The first destination of a service serves as the subject of its
+-- problem.
 local function list_problems()
   local problems = {}
   for _, running in pairs(services) do
@@ -44,8 +45,8 @@ local function list_problems()
   return problems
 end
 
--- Restarts the services whose settings have changed. A file can move to another service, so all stops precede
--- the first start.
+-- Restarts the services whose settings have changed. A file can move to another service, so all
+-- stops precede the first start.
 local function apply(config)
   local wanted = {}
   for _, definition in ipairs(settings.list_services(config)) do

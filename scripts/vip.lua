@@ -1,6 +1,8 @@
--- vip: assigns each virtual IP address to one healthy node. See scripts/vip.md for settings and guarantees.
+-- vip: assigns each virtual IP address to one healthy node. See scripts/vip.md for settings and
+-- guarantees.
 --
--- Each address is a group of bundled:service that has no other parts, and that script's modules do the work.
+-- Each address is a group of bundled:service that has no other parts, and that script's modules do
+-- the work.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local groups = require "service.group"

@@ -1,7 +1,8 @@
--- worker: keeps each program running on one node. See scripts/worker.md for settings and guarantees.
+-- worker: keeps each program running on one node. See scripts/worker.md for settings and
+-- guarantees.
 --
--- A worker is a singleton. This script only starts the program and reports when it has failed; mk.singleton
--- decides where and when it runs again.
+-- A worker is a singleton. This script only starts the program and reports when it has failed;
+-- mk.singleton decides where and when it runs again.
 local mk = require "moonkeeper"
 local probe = require "service.probe"
 
@@ -9,8 +10,8 @@ local KILL_MS = 1000 -- time for a killed process to exit
 local TAIL_BYTES = 2048 -- output of a failure that survives a restart of the node
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
--- The lease must outlast an election. mk.singleton would refuse a shorter one too, but its message would name
--- its own options instead of this setting.
+-- The lease must outlast an election. mk.singleton would refuse a shorter one too, but its message
+-- would name its own options instead of this setting.
 local LEASE_RULE = mk.unstable.job.setting "lease_ms"
 function LEASE_RULE.check(lease_ms)
   local min_ms = mk.info().election_ms * 4 // 3
@@ -69,9 +70,9 @@ local settings = mk.config.declare({
   },
 })
 
--- Runs the check until it passes, with extra attempts between the regular ones. Returns the time of the next
--- regular check. If a regular check fails after start_ms, returns nil and its failure. The time for which
--- the node itself was paused does not count toward start_ms.
+-- Runs the check until it passes, with extra attempts between the regular ones. Returns the time of
+-- the next regular check. If a regular check fails after start_ms, returns nil and its failure. The
+-- time for which the node itself was paused does not count toward start_ms.
 local function wait_until_healthy(worker, singleton)
   local deadline_ms = mk.time.now_ms() + worker.start_ms
   while true do
@@ -93,7 +94,8 @@ local function wait_until_healthy(worker, singleton)
   end
 end
 
--- Runs the check at each interval, beginning at next_ms. Returns the last of `fall` consecutive failures.
+-- Runs the check at each interval, beginning at next_ms. Returns the last of `fall` consecutive
+-- failures.
 local function wait_until_unhealthy(worker, next_ms)
   local failures = 0
   while true do
@@ -111,7 +113,8 @@ local function wait_until_unhealthy(worker, next_ms)
   end
 end
 
--- Fails the worker if its check does not pass in time, and fails it over if the check later keeps failing.
+-- Fails the worker if its check does not pass in time, and fails it over if the check later keeps
+-- failing.
 local function monitor_health(worker, singleton, process)
   local next_ms, start_failure = wait_until_healthy(worker, singleton)
   if start_failure then
@@ -126,7 +129,8 @@ local function monitor_health(worker, singleton, process)
   return mk.unstable.singleton.fail_over(singleton, failure)
 end
 
--- The cleanup command is registered first, because the node can crash as soon as the program has started.
+-- The cleanup command is registered first, because the node can crash as soon as the program has
+-- started.
 local function spawn(worker)
   local is_registered, err = mk.unstable.job.defer_cleanup(worker)
   if not is_registered then
@@ -145,7 +149,8 @@ local function run_program(worker, singleton)
     )
   end
   mk.unstable.singleton.set_pid(singleton, process.pid)
-  singleton:set_starting(worker.check ~= nil) -- With a check, the worker is starting until that passes.
+  -- With a check, the worker is starting until that passes.
+  singleton:set_starting(worker.check ~= nil)
   if worker.check then
     mk.task.spawn(monitor_health, worker, singleton, process)
   end
@@ -154,7 +159,8 @@ local function run_program(worker, singleton)
   singleton:fail(mk.unstable.job.describe_exit(status, process))
 end
 
--- Returns the timing of the worker's lease, from lease_ms if that is set, and otherwise from the defaults.
+-- Returns the timing of the worker's lease, from lease_ms if that is set, and otherwise from the
+-- defaults.
 ---@return lease.Terms
 local function choose_terms(worker)
   local lease_ms = worker.lease_ms
@@ -162,8 +168,8 @@ local function choose_terms(worker)
   if not lease_ms then
     return mk.unstable.lease.defaults.for_worker(cleanup_ms, worker.stall_tolerance_ms)
   end
-  -- The time to stop after a failed renewal lengthens the lease, and thus each failover after a host failure.
-  -- It is therefore limited to a quarter of lease_ms.
+  -- The time to stop after a failed renewal lengthens the lease, and thus each failover after a
+  -- host failure. It is therefore limited to a quarter of lease_ms.
   local terms = { expiry_grace_ms = lease_ms // 4 }
   terms.ttl_ms, terms.renew_ms =
     mk.unstable.job.lease_timing(lease_ms, terms.expiry_grace_ms, cleanup_ms)

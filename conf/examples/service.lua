@@ -1,5 +1,7 @@
--- Example configuration for bundled:service: an internal and an external address that move together.
--- Units require systemd, so they are commented out. This example runs in a private network namespace:
+-- Example configuration for bundled:service: an internal and an external address that move
+-- together.
+-- Units require systemd, so they are commented out. This example runs in a private network
+-- namespace:
 --
 --   unshare --map-root-user --net sh
 --   ip link set lo up

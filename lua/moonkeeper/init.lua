@@ -94,14 +94,16 @@ function mk.command(name, fn, opts)
   return require "moonkeeper.api.command"(name, fn, opts)
 end
 
--- Each tenure of the leader-only work in a deployed app's declaration runs through this function, which
--- receives (name, fn, holder). It makes work that a version adds wait for the work that the version removes.
+-- Each tenure of the leader-only work in a deployed app's declaration runs through this function,
+-- which receives (name, fn, holder). It makes work that a version adds wait for the work that the
+-- version removes.
 core.wrap_declared_leader_work(function(...)
   return require("moonkeeper.singleton.succession").run_leader_work(...)
 end)
 
--- Reading a misspelled name of the API raises an error that suggests the correct one. mk.saved is exempt,
--- because it is the script's own data, and a table that already has a metatable must keep it.
+-- Reading a misspelled name of the API raises an error that suggests the correct one. mk.saved is
+-- exempt, because it is the script's own data, and a table that already has a metatable must keep
+-- it.
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
     names.strict(part, "mk." .. name)

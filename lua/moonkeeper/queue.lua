@@ -1,7 +1,7 @@
 -- mk.queue: replicated queues of programs and Lua functions. See queue/README.md for the design.
 --
--- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for them. An
--- app executes runs only after it has called `define`, which starts the modules in queue/.
+-- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for
+-- them. An app executes runs only after it has called `define`, which starts the modules in queue/.
 local add_routes = require "moonkeeper.queue.routes"
 local Attempt = require "moonkeeper.queue.attempt"
 local config = require "moonkeeper.api.config"
@@ -25,9 +25,11 @@ local task = require "moonkeeper.api.task"
 local NO_KIND = "(none)" -- the kind of the runs that are submitted with only a command
 local QUEUE_BYTES_MAX = 100
 local KIND_BYTES_MAX = 128
-local START_MS = 10000 -- time for which a submission or a deployment waits for the app's queue to exist
+-- time for which a submission or a deployment waits for the app's queue to exist
+local START_MS = 10000
 local WAIT_MS = 5000 -- duration of one blocking query
-local UNFINISHED_VERSION = 1 -- `version` in the reply for a run that has not finished; see jobs.sm.lua
+-- `version` in the reply for a run that has not finished; see jobs.sm.lua
+local UNFINISHED_VERSION = 1
 
 -- Adds settings of moonkeeper.work.job to a schema. `shared` has their names, separated by spaces.
 local function with_settings(schema, shared)
@@ -44,13 +46,17 @@ local OPTIONS = with_settings({
   output_bytes = job.setting "output_bytes",
 }, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")
 
--- The schema for set_hooks(), with which a scheduler such as bundled:cron adapts its queue. The loop below
--- adds the hooks that change how runs are reported, with the functions of reporting.lua as their defaults.
+-- The schema for set_hooks(), with which a scheduler such as bundled:cron adapts its queue. The
+-- loop below adds the hooks that change how runs are reported, with the functions of reporting.lua
+-- as their defaults.
 local HOOKS = {
-  old_keys = { type = "table" }, -- names under QUEUE/ whose keys are reported as left over from release 0.4
-  -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have a result.
+  -- names under QUEUE/ whose keys are reported as left over from release 0.4
+  old_keys = { type = "table" },
+  -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have
+  -- a result.
   patience_ms = { type = "function" },
-  -- Receives the claim of a run, and may delay the attempt. The delay does not count toward timeout_ms.
+  -- Receives the claim of a run, and may delay the attempt. The delay does not count toward
+  -- timeout_ms.
   before_attempt = { type = "function" },
 }
 for name, fn in pairs(reporting) do
@@ -133,10 +139,10 @@ local function check_name(what, name, bytes_max)
   )
 end
 
--- ---- running ---------------------------------------------------------------------------------------
+-- ---- running ------------------------------------------------------------------------------------
 
--- Returns the reason why the trial of a deployment cannot end yet, if there is one. The trial waits for the
--- queue to start, because a submission must work as soon as the deployment has succeeded.
+-- Returns the reason why the trial of a deployment cannot end yet, if there is one. The trial waits
+-- for the queue to start, because a submission must work as soon as the deployment has succeeded.
 ---@param self queue.Queue
 local function delay_acceptance(self)
   if self.kinds.published.is_set and self.executor:has_started() then
@@ -148,7 +154,8 @@ local function delay_acceptance(self)
   end
 end
 
--- Notifies the parts of the queue whenever the set of the nodes that can take runs may have changed.
+-- Notifies the parts of the queue whenever the set of the nodes that can take runs may have
+-- changed.
 ---@param self queue.Queue
 local function watch_nodes(self)
   local function on_nodes_changed()
@@ -200,8 +207,8 @@ function Queue:configure(opts)
   self.executor:notify()
 end
 
--- Validates the definition of a kind. Returns a copy with its defaults, its `name`, and its `policy`, which
--- is the part that the state machine stores.
+-- Validates the definition of a kind. Returns a copy with its defaults, its `name`, and its
+-- `policy`, which is the part that the state machine stores.
 local function read_definition(kind, definition)
   if type(definition) == "function" then
     definition = { run = definition }
@@ -240,7 +247,8 @@ local function read_definitions(kinds)
 end
 
 -- Takes a name and a definition, or a table of definitions by name, in which false removes a kind.
--- The kinds take effect together, because a kind that is missing for a moment would count as removed.
+-- The kinds take effect together, because a kind that is missing for a moment would count as
+-- removed.
 function Queue:define(kinds, definition)
   if type(kinds) ~= "table" then
     kinds = { [kinds or ""] = definition or false }
@@ -255,7 +263,7 @@ function Queue:define(kinds, definition)
   self.executor:notify()
 end
 
--- ---- submitting ----------------------------------------------------------------------------------
+-- ---- submitting ---------------------------------------------------------------------------------
 
 -- Proposes a command, which is fenced as with the option `fence` of mk.raft.propose.
 ---@param self queue.Queue
@@ -265,9 +273,9 @@ local function propose_fenced(self, command, args, fence_option)
   end)
 end
 
--- Proposes a submission. If the app has just started, or has yet to reach the leader, the state machine may
--- not know the kind. The submission is then repeated for up to START_MS, with the kind's policy added to
--- `request`.
+-- Proposes a submission. If the app has just started, or has yet to reach the leader, the state
+-- machine may not know the kind. The submission is then repeated for up to START_MS, with the
+-- kind's policy added to `request`.
 ---@param self queue.Queue
 local function propose_submission(self, kind, request, fence_option)
   local until_ms = core.now_ms() + START_MS
@@ -290,7 +298,8 @@ local function propose_submission(self, kind, request, fence_option)
   return reply, err
 end
 
--- Adds a run. Returns its ID, nil and whether it is a duplicate of an earlier run, or else nil and an error.
+-- Adds a run. Returns its ID, nil and whether it is a duplicate of an earlier run, or else nil and
+-- an error.
 function Queue:submit(kind, args, opts)
   names.check_options(opts, SUBMIT_OPTIONS, 2)
   local request = copy(opts)
@@ -313,9 +322,10 @@ function Queue:submit(kind, args, opts)
   return reply.id, nil, reply.is_duplicate
 end
 
--- Sends a request about a run with Store.query or Store.propose. If it is denied, it is repeated with a
--- restriction to the user's own runs, for which the permission `submit` suffices. The restriction stays in
--- `args.owner`, so that further requests with the same `args` are sent only once.
+-- Sends a request about a run with Store.query or Store.propose. If it is denied, it is repeated
+-- with a restriction to the user's own runs, for which the permission `submit` suffices. The
+-- restriction stays in `args.owner`, so that further requests with the same `args` are sent only
+-- once.
 ---@param self queue.Queue
 local function request_run(self, send, name, args, opts)
   local reply, err = send(self.store, name, args, opts)
@@ -413,7 +423,7 @@ function Queue:retry(id, opts)
   return true, nil
 end
 
--- ---- schedulers; see mk.unstable.queue -----------------------------------------------------------
+-- ---- schedulers; see mk.unstable.queue ----------------------------------------------------------
 
 -- Replaces all hooks; see HOOKS. An omitted hook returns to its default.
 function Queue:set_hooks(hooks)
@@ -430,8 +440,8 @@ function Queue:watch(fn)
   self.kinds:add_listener(fn)
 end
 
--- Returns this node's copy of a kind's record (see jobs.sm.lua), and the number of its ready runs that no
--- node accepts.
+-- Returns this node's copy of a kind's record (see jobs.sm.lua), and the number of its ready runs
+-- that no node accepts.
 function Queue:kind(name)
   if not self.executor then
     return nil
@@ -439,16 +449,18 @@ function Queue:kind(name)
   return self.kinds.records[name], self.monitor.stranded[name]
 end
 
--- A serial kind, such as a cron job, executes one run at a time. Its cursor is the scheduler's own state.
+-- A serial kind, such as a cron job, executes one run at a time. Its cursor is the scheduler's own
+-- state.
 --
--- Adds runs of a serial kind and stores a cursor, atomically, and returns the kind's record. Fails with
--- `conflict` if the cursor has changed, or if the kind has been paused or resumed. `change` has these fields:
+-- Adds runs of a serial kind and stores a cursor, atomically, and returns the kind's record. Fails
+-- with `conflict` if the cursor has changed, or if the kind has been paused or resumed. `change`
+-- has these fields:
 --
 --   version        the expected cursor_version
 --   cursor         the new cursor
---   slots          up to 50 of { slot, slot_ms, action, reason, expires_ms }. The ID of the run is KIND/SLOT.
---                  The action "start" applies `overlap`, "queue" does not, and "skip" and "miss" only
---                  record the run.
+--   slots          up to 50 of { slot, slot_ms, action, reason, expires_ms }. The ID of the run is
+--                  KIND/SLOT. The action "start" applies `overlap`, "queue" does not, and "skip"
+--                  and "miss" only record the run.
 --   omitted        numbers to add to the kind's counts, by outcome
 --   forget_after   deletes the missed runs with a later slot
 --   expire         ends the current run if it has not started by its expires_ms

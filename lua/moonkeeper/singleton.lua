@@ -1,9 +1,9 @@
 -- mk.singleton: runs a function on at most one healthy node.
 --
--- A node becomes the holder by creating the singleton's holder key under a lease. This file is the public
--- interface, and connects the app's singletons to the views that they share. A view is a local copy
--- of replicated keys, which may be out of date. The modules below each handle one aspect of a
--- singleton, and receive its record as `self`.
+-- A node becomes the holder by creating the singleton's holder key under a lease. This file is the
+-- public interface, and connects the app's singletons to the views that they share. A view is a
+-- local copy of replicated keys, which may be out of date. The modules below each handle one aspect
+-- of a singleton, and receive its record as `self`.
 --
 --   singleton.candidate     states of one singleton on this node: claiming, holding and releasing
 --   singleton.phase         phases of this node's tenure
@@ -19,9 +19,9 @@
 --   singleton.report        events
 --   singleton.metrics       metrics
 --
--- In these modules, a token is the log index of a holder's claim, and identifies its tenure. `held` is the
--- record of this node's tenure (singleton.Held). work.stability defines when work has stayed up, and when a
--- tenure is futile.
+-- In these modules, a token is the log index of a holder's claim, and identifies its tenure. `held`
+-- is the record of this node's tenure (singleton.Held). work.stability defines when work has stayed
+-- up, and when a tenure is futile.
 --
 -- The number that ends a call of a check function is a stack level, as in error().
 local account = require "moonkeeper.util.account"
@@ -86,7 +86,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
 ---@class singleton.ModuleFields: candidate.Fields, singleton.HealthFields, failures.Fields, outage.Fields
 
--- ---- the app's singletons ------------------------------------------------------------------------
+-- ---- the app's singletons -----------------------------------------------------------------------
 
 local by_name = {}
 local stable_tokens = {} -- `stable_token` of each stopped singleton by name, for its replacement
@@ -192,8 +192,8 @@ local function on_control(name, record, version)
   update(name)
 end
 
--- `moonkeeper drain` finds its reasons to wait in the published states. The app's drain report confirms that
--- those states are more recent than the start of the drain.
+-- `moonkeeper drain` finds its reasons to wait in the published states. The app's drain report
+-- confirms that those states are more recent than the start of the drain.
 local function on_drain()
   if unpublished.is_set then
     publish()
@@ -230,7 +230,8 @@ local function check_return(self)
   }
 end
 
--- Returns the warnings about `prefer`. An unknown node is reported only for the first singleton concerned.
+-- Returns the warnings about `prefer`. An unknown node is reported only for the first singleton
+-- concerned.
 local function check_preferences()
   local is_known = {}
   local problems = {}
@@ -302,7 +303,7 @@ local function run_candidate(self)
   candidate.run(self)
 end
 
--- ---- public interface ----------------------------------------------------------------------------
+-- ---- public interface ---------------------------------------------------------------------------
 
 local Singleton = {}
 Singleton.__index = Singleton
@@ -316,8 +317,8 @@ function Singleton:held()
   return nil
 end
 
--- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
--- failed.
+-- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health
+-- check failed.
 function Singleton:is_healthy()
   if self.healthy then
     return true
@@ -400,9 +401,10 @@ end
 -- Returns true if the singleton has just been moved here from a node that can take it back.
 Singleton.has_fallback = candidate.has_fallback
 
--- Returns this node's view: the holder and its key, the monotonic time of the last failure here, and whether
--- the node is pausing, comes last because of a failure, may fill a vacancy, and has yet to resume work for
--- which it has kept the singleton. `check_failure` is set if the node is unhealthy after a failed check.
+-- Returns this node's view: the holder and its key, the monotonic time of the last failure here,
+-- and whether the node is pausing, comes last because of a failure, may fill a vacancy, and has yet
+-- to resume work for which it has kept the singleton. `check_failure` is set if the node is
+-- unhealthy after a failed check.
 function Singleton:state()
   local has_failed_check = self.has_passed == false and not self.healthy
   return {
@@ -427,8 +429,9 @@ function Singleton:set_idle(is_idle)
   candidate.update(self)
 end
 
--- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node have
--- finished. With `will_restart`, a holder reserves the singleton for the object that will replace this one.
+-- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node
+-- have finished. With `will_restart`, a holder reserves the singleton for the object that will
+-- replace this one.
 function Singleton:stop(opts)
   names.check_options(opts, { will_restart = "boolean" }, 2)
   self.is_withdrawn = true
@@ -513,7 +516,8 @@ local function set_placement(self, opts)
   end
 end
 
--- Replaces the placement options if this node is the holder and they permit it. Returns whether it did so.
+-- Replaces the placement options if this node is the holder and they permit it. Returns whether it
+-- did so.
 function Singleton:place(opts)
   names.check_options(opts, { nodes = "table", labels = "table", prefer = "table" }, 2)
   opts = opts or {}
@@ -600,7 +604,8 @@ local function new_singleton(name, fn, opts)
     restart_in_place = opts.restart_in_place,
     app_version = core.info().app_version,
     active_ms = 0,
-    outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }, -- until a holder is known to work
+    -- until a holder is known to work
+    outage = { since_ms = core.now_ms(), held_ms = core.now_ms() },
     changed = task.event(),
     unsettled = task.event(),
     on_state = on_state,

@@ -1,7 +1,8 @@
 -- The API for cluster and script tests, which `moonkeeper test FILE` runs. It is documented in
 -- lua/guide/testing.md and declared in lua/moonkeeper/meta/test.lua.
 --
--- In the modules of test/, the *driver* is the C code that runs the test and its nodes (src/scenario).
+-- In the modules of test/, the *driver* is the C code that runs the test and its nodes
+-- (src/scenario).
 local Cluster = require "moonkeeper.test.cluster"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
@@ -34,8 +35,8 @@ for _, name in ipairs {
   t[name] = expect[name]
 end
 
--- Creates a cluster without starting it. If the variable is declared with <close>, the cluster is stopped and
--- its invariants are checked at the end of the block.
+-- Creates a cluster without starting it. If the variable is declared with <close>, the cluster is
+-- stopped and its invariants are checked at the end of the block.
 function t.cluster(options)
   local mode = cases.mode()
   if not mode then

@@ -1,6 +1,7 @@
--- mk.unstable: helpers for bundled scripts only. Nothing here is covered by COMPATIBILITY.md, so a copy of
--- a bundled script must be made again after an upgrade. A function that is taken from another module is
--- described there. A `require` inside a function delays loading a module until a script needs it.
+-- mk.unstable: helpers for bundled scripts only. Nothing here is covered by COMPATIBILITY.md, so a
+-- copy of a bundled script must be made again after an upgrade. A function that is taken from
+-- another module is described there. A `require` inside a function delays loading a module until a
+-- script needs it.
 local callback = require "moonkeeper.util.callback"
 local checked_file = require "moonkeeper.work.checked_file"
 local claims = require "moonkeeper.work.claims"
@@ -69,7 +70,8 @@ local unstable = {
   watch = {},
 }
 
---- Returns the state quota and this node's usage, as { limit_bytes, reserve_limit_bytes, used_bytes }.
+--- Returns the state quota and this node's usage, as { limit_bytes, reserve_limit_bytes, used_bytes
+--- }.
 function unstable.cluster.quota()
   return core.request "quota"
 end
@@ -82,8 +84,9 @@ function unstable.cluster.status(id)
   return core.request("status", id)
 end
 
---- Returns true if a reading of the wall clock differs from the time of a majority of the voters by more
---- than a minute, or if this leader's clock is disputed. Nothing may be scheduled by such a reading.
+--- Returns true if a reading of the wall clock differs from the time of a majority of the voters by
+--- more than a minute, or if this leader's clock is disputed. Nothing may be scheduled by such a
+--- reading.
 function unstable.cluster.is_time_wrong(wall_ms)
   local _, disputed_until_ms = core.clock_dispute()
   return core.now_ms() < disputed_until_ms or core.clock_error_ms(wall_ms) ~= 0
@@ -108,8 +111,9 @@ function unstable.job.quorum_guard(suspend)
   return require("moonkeeper.unstable.shutdown").new_guard(suspend)
 end
 
---- Makes this node report a problem while its host does not allow an account, which may be nil. Leader-only
---- work would otherwise reveal that only after an election. Returns a function that ends the reports.
+--- Makes this node report a problem while its host does not allow an account, which may be nil.
+--- Leader-only work would otherwise reveal that only after an election. Returns a function that
+--- ends the reports.
 function unstable.job.use_account(user)
   return require("moonkeeper.work.accounts").use { user = user, is_leader_only = true }
 end
@@ -119,10 +123,10 @@ function unstable.job.access_file(...)
   return require "moonkeeper.work.files"(...)
 end
 
---- Adds work that no operator can stop to the work registry, so that it counts in the trial of a new
---- version, and reports a problem while the host does not allow its account.
---- Returns a function that undoes both. The table `work` itself becomes the work_registry.Work, so this
---- function sets its fields `is_stopped` and `has_orders`.
+--- Adds work that no operator can stop to the work registry, so that it counts in the trial of a
+--- new version, and reports a problem while the host does not allow its account.
+--- Returns a function that undoes both. The table `work` itself becomes the work_registry.Work, so
+--- this function sets its fields `is_stopped` and `has_orders`.
 ---@param work { id: string, title: string, placement: mk.Placement, is_down: function?, judge: function? }
 function unstable.job.declare(work)
   function work.is_stopped()
@@ -139,23 +143,25 @@ function unstable.job.declare(work)
   end
 end
 
---- Returns { node, app, remains } for the kept singletons whose names begin with `prefix`, by the rest of the
---- name. See unstable.singleton.keep().
+--- Returns { node, app, remains } for the kept singletons whose names begin with `prefix`, by the
+--- rest of the name. See unstable.singleton.keep().
 function unstable.singleton.list_kept(prefix)
   return require("moonkeeper.singleton.reservation").list_kept(prefix)
 end
 
---- Lets the current task and its future children run between long computations, as lease renewals do.
+--- Lets the current task and its future children run between long computations, as lease renewals
+--- do.
 function unstable.task.set_urgent()
   core.set_urgent(core.current(), URGENT)
 end
 
---- Waits until the children of the current task have ended. Copies of bundled:template 0.6 call this.
+--- Waits until the children of the current task have ended. Copies of bundled:template 0.6 call
+--- this.
 function unstable.task.wait_children()
   core.join_children()
 end
 
--- ---- private methods, whose direct use `moonkeeper lint` would reject ----------------------------
+-- ---- private methods, whose direct use `moonkeeper lint` would reject ---------------------------
 
 --- Raises an error if this node has lost the leadership that `lead` represents.
 function unstable.lead.check(lead)
@@ -182,13 +188,15 @@ function unstable.lease.wait_renewal(lease, ms)
   return lease:wait_renewal(ms)
 end
 
---- Replaces the functions that give the queue's runs their names, environment, metrics, events and problems.
+--- Replaces the functions that give the queue's runs their names, environment, metrics, events and
+--- problems.
 ---@param hooks table Has any of the fields of the schema HOOKS in queue.lua.
 function unstable.queue.set_hooks(queue, hooks)
   return queue:set_hooks(hooks)
 end
 
---- Returns this node's copy of the record of a *kind*, which is a named type of run, such as one cron job.
+--- Returns this node's copy of the record of a *kind*, which is a named type of run, such as one
+--- cron job.
 function unstable.queue.kind(queue, name)
   return queue:kind(name)
 end
@@ -198,14 +206,16 @@ function unstable.queue.watch(queue, fn)
   return queue:watch(fn)
 end
 
---- Returns a view of the queue whose `submit` and `retry` fail with `conflict` once an attempt has ended.
+--- Returns a view of the queue whose `submit` and `retry` fail with `conflict` once an attempt has
+--- ended.
 ---@param parent { queue: string, id: string, token: integer } The attempt.
 function unstable.queue.on_behalf_of(queue, parent)
   return queue:on_behalf_of(parent)
 end
 
 --- Moves a kind's position in its schedule, and records the runs for the times that it has passed.
---- Returns the kind's record, or nil and an error. Queue:advance() in queue.lua describes each field.
+--- Returns the kind's record, or nil and an error. Queue:advance() in queue.lua describes each
+--- field.
 ---@param change table { version, cursor, slots, omitted, forget_after, expire, fence }
 function unstable.queue.advance(queue, kind, change)
   return queue:advance(kind, change)
@@ -226,8 +236,8 @@ function unstable.singleton.set_idle(singleton, is_idle)
   return singleton:set_idle(is_idle)
 end
 
---- Replaces the options `nodes`, `labels` and `prefer`, and returns true. Returns false and changes nothing
---- unless this node is the holder and the new options allow it to remain so.
+--- Replaces the options `nodes`, `labels` and `prefer`, and returns true. Returns false and changes
+--- nothing unless this node is the holder and the new options allow it to remain so.
 function unstable.singleton.place(singleton, placement)
   return singleton:place(placement)
 end
@@ -242,20 +252,22 @@ function unstable.singleton.fail_over(singleton, reason)
   return singleton:fail_over(reason)
 end
 
---- Calls stop() before each handover for a move, a drain or `prefer`, until the calling task of the work is
---- canceled. If stop() returns nil and a reason, the handover fails, and this node keeps the singleton.
+--- Calls stop() before each handover for a move, a drain or `prefer`, until the calling task of the
+--- work is canceled. If stop() returns nil and a reason, the handover fails, and this node keeps
+--- the singleton.
 function unstable.singleton.guard_handovers(singleton, stop)
   return singleton:guard_handovers(stop)
 end
 
---- Calls may_stay(held) whenever a failed check would make the holder unhealthy. If the result is true, the
---- holder remains healthy until the next check. The time limit of the check does not apply.
+--- Calls may_stay(held) whenever a failed check would make the holder unhealthy. If the result is
+--- true, the holder remains healthy until the next check. The time limit of the check does not
+--- apply.
 function unstable.singleton.excuse_checks(singleton, may_stay)
   return singleton:excuse_checks(may_stay)
 end
 
---- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node: the other
---- nodes wait for this one for up to `ttl_ms`.
+--- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node:
+--- the other nodes wait for this one for up to `ttl_ms`.
 ---@param find_remains fun(): string[]? Names what the work leaves behind. If it returns nil, no node waits.
 ---@return string[]? remains That list, or nil if the other nodes do not wait.
 function unstable.singleton.keep(singleton, find_remains)
@@ -282,7 +294,8 @@ function unstable.watch.wait(watch)
   return watch:wait()
 end
 
---- Returns a log index up to which the watch has returned every change, or nil while it is catching up.
+--- Returns a log index up to which the watch has returned every change, or nil while it is catching
+--- up.
 function unstable.watch.progress(watch)
   return watch:progress()
 end

@@ -1,5 +1,6 @@
--- Reports health problems and metrics for backups. Every node computes them from the replicated record, so
--- they are not affected by leader changes. That record, `last`, is described in scripts/backup.lua.
+-- Reports health problems and metrics for backups. Every node computes them from the replicated
+-- record, so they are not affected by leader changes. That record, `last`, is described in
+-- scripts/backup.lua.
 local mk = require "moonkeeper"
 
 local INTERVAL_MS = 30000
@@ -31,7 +32,8 @@ local function export_metrics(last)
   last_duration:set((last.duration_ms or 0) / 1000)
 end
 
--- Returns the Unix time of the next backup. The first is due at once, which also tests the settings.
+-- Returns the Unix time of the next backup. The first is due at once, which also tests the
+-- settings.
 local function due_ms(last, schedule)
   if not last.file then
     return 0
@@ -39,8 +41,8 @@ local function due_ms(last, schedule)
   return schedule:next(last.at_ms or 0) or math.huge
 end
 
--- Returns a problem if the last attempt has failed, or if a backup is due and the leader does not confirm
--- on `topic` that it runs this app.
+-- Returns a problem if the last attempt has failed, or if a backup is due and the leader does not
+-- confirm on `topic` that it runs this app.
 local function find_problem(last, schedule, topic)
   if last.err then
     local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
@@ -60,7 +62,8 @@ local function find_problem(last, schedule, topic)
   end
 end
 
--- Monitors the record stored under `key`. The key name is also used as the topic for probing the leader.
+-- Monitors the record stored under `key`. The key name is also used as the topic for probing the
+-- leader.
 local function start(key, schedule)
   mk.cluster.handle(key, function()
     return mk.raft.is_leader()

@@ -1,15 +1,19 @@
--- A backfill is a manual run for a past slot, as `cron run --slot` requests. The queue treats it as the job's
--- latest run, but it must neither cost a later slot its run nor count as that slot's success.
+-- A backfill is a manual run for a past slot, as `cron run --slot` requests. The queue treats it as
+-- the job's latest run, but it must neither cost a later slot its run nor count as that slot's
+-- success.
 --
--- Before a backfill starts, its node therefore saves the job's last success and failure in the cursor. They
--- stand until another run succeeds, except that the backfill's success counts for the slots up to its own.
--- The leader adds that success to the cursor, because the history will evict the run.
+-- Before a backfill starts, its node therefore saves the job's last success and failure in the
+-- cursor. They stand until another run succeeds, except that the backfill's success counts for the
+-- slots up to its own. The leader adds that success to the cursor, because the history will evict
+-- the run.
 --
--- The ID of a run is JOB/TIME, followed by "+" and a suffix if the run is manual. IDs thus sort by slot.
+-- The ID of a run is JOB/TIME, followed by "+" and a suffix if the run is manual. IDs thus sort by
+-- slot.
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 
--- Any other manual run has the time of its request as its slot, and reaches the queue within this time.
+-- Any other manual run has the time of its request as its slot, and reaches the queue within this
+-- time.
 local REQUEST_MS = 5000
 local RETRY_MS = 1000
 
@@ -26,8 +30,8 @@ local function is_backfill(run)
   return run.slot:find "Z%+" ~= nil and run.slot < plan.format_slot(run.submitted_ms - REQUEST_MS)
 end
 
---- Returns true if the record shows no unfinished run, or only a backfill. Raises an error if that is
---- unknown. The record lags behind the queue, so an idle job may have just received a backfill.
+--- Returns true if the record shows no unfinished run, or only a backfill. Raises an error if that
+--- is unknown. The record lags behind the queue, so an idle job may have just received a backfill.
 function backfill.may_slot_wait(queue, record)
   if not record.current then
     return true
@@ -42,8 +46,8 @@ function backfill.may_slot_wait(queue, record)
   return run ~= nil and is_backfill(run)
 end
 
--- Returns the slot of a backfill as a time. The queue has only its text, which need not be a valid date, so
--- this is a binary search for the last second that does not sort after it.
+-- Returns the slot of a backfill as a time. The queue has only its text, which need not be a valid
+-- date, so this is a binary search for the last second that does not sort after it.
 local function find_slot_ms(run)
   local low_s = 0
   local high_s = run.submitted_ms // 1000
@@ -58,7 +62,8 @@ local function find_slot_ms(run)
   return low_s * 1000
 end
 
--- Queries this node's copy of a queue. Returns nil if the run or job does not exist, and raises other errors.
+-- Queries this node's copy of a queue. Returns nil if the run or job does not exist, and raises
+-- other errors.
 local function query(name, args)
   local reply, err = mk.raft.query("mk.jobs", name, args, { read = "local" })
   if err and err.code ~= "not_found" then
@@ -67,8 +72,9 @@ local function query(name, args)
   return reply
 end
 
---- Returns the cron.Standing of a job, which includes the backfill's success if there has been one. Returns
---- nil if the job has had no backfill, or if another run has succeeded since. Raises the error of a query.
+--- Returns the cron.Standing of a job, which includes the backfill's success if there has been one.
+--- Returns nil if the job has had no backfill, or if another run has succeeded since. Raises the
+--- error of a query.
 ---@return cron.Standing?
 function backfill.find_standing(queue_name, record)
   local saved = record.cursor and record.cursor.standing
@@ -95,8 +101,8 @@ function backfill.find_standing(queue_name, record)
   }
 end
 
--- Makes one try of backfill.save_standing(), and raises an error on failure. Local reads are sufficient,
--- because this node has applied the claim of the run.
+-- Makes one try of backfill.save_standing(), and raises an error on failure. Local reads are
+-- sufficient, because this node has applied the claim of the run.
 local function save_standing(queue, id)
   local run = query("run", { queue = queue.name, id = id })
   if not run or not is_backfill(run) then
@@ -140,7 +146,8 @@ function backfill.save_standing(queue, run)
   end
 end
 
---- Returns the record of a job, with the last success and the failure that a backfill has overwritten.
+--- Returns the record of a job, with the last success and the failure that a backfill has
+--- overwritten.
 ---@param kind queue.KindStatus
 function backfill.apply_standing(kind)
   local record = kind.record

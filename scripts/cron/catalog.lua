@@ -1,5 +1,5 @@
--- Finds the jobs for the `moonkeeper cron` subcommands, in the cluster or in a configuration file. `flags`
--- are the flags of the subcommand.
+-- Finds the jobs for the `moonkeeper cron` subcommands, in the cluster or in a configuration file.
+-- `flags` are the flags of the subcommand.
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local Queue = require "moonkeeper.cli.queue"
@@ -43,9 +43,9 @@ local function read_job(name, value)
   return job, err
 end
 
--- Returns the cron.ListedJob for `row`, which is a reply to the query `kind`, or an element of one to
--- `kinds`. If this host cannot parse the schedule, for example because of a missing time zone, the function
--- prints an error and still returns the job.
+-- Returns the cron.ListedJob for `row`, which is a reply to the query `kind`, or an element of one
+-- to `kinds`. If this host cannot parse the schedule, for example because of a missing time zone,
+-- the function prints an error and still returns the job.
 local function convert_kind(name, row)
   local job, err = read_job(name, view.job(name, row.kind))
   job.status.waits_for = row.waits_for
@@ -71,9 +71,9 @@ function catalog.fetch_jobs(flags)
   return jobs
 end
 
--- Warns if bundled:cron would reject the settings, because a misspelled name such as `tz` would silently
--- produce the wrong times. It is not an error, because the file may be a draft with only schedules, or belong
--- to a modified copy of the script.
+-- Warns if bundled:cron would reject the settings, because a misspelled name such as `tz` would
+-- silently produce the wrong times. It is not an error, because the file may be a draft with only
+-- schedules, or belong to a modified copy of the script.
 local function warn_if_invalid(path, settings)
   local config, unchecked = references.substitute(settings, { checks_defaults = false })
   local message = check.find_error("cron", { path = "bundled:cron", files = {} }, config, unchecked)

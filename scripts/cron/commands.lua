@@ -1,7 +1,8 @@
 -- The `moonkeeper cron` subcommands. They run in the client process.
 --
--- Each job is a kind of a queue. The subcommands read and change that queue directly, without calling the
--- cron app. The ID of a slot's run is JOB/SLOT. A `job` is a cron.ListedJob; see cron.catalog.
+-- Each job is a kind of a queue. The subcommands read and change that queue directly, without
+-- calling the cron app. The ID of a slot's run is JOB/SLOT. A `job` is a cron.ListedJob; see
+-- cron.catalog.
 local catalog = require "cron.catalog"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
@@ -11,7 +12,8 @@ local stored = require "moonkeeper.util.stored"
 local view = require "cron.view"
 
 local YEAR_10000_MS = 253402300800000
-local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
+-- time after which `list` points out a slot that has not been processed
+local OVERDUE_MS = 60 * 1000
 local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
 local PREFIX_FLAG = { "prefix", "PREFIX", "prefix of the app (default: cron)" }
 local STYLES = {
@@ -40,7 +42,7 @@ local function format_command(flags, words)
   return "moonkeeper cron " .. words .. (flags.prefix and " --prefix " .. flags.prefix or "")
 end
 
--- ---- list ----------------------------------------------------------------------------------------
+-- ---- list ---------------------------------------------------------------------------------------
 
 local function classify_state(status)
   if status.running then
@@ -83,7 +85,8 @@ local function describe_state(status)
   return { label, style }
 end
 
--- Returns the time of the first slot that the leader has not processed, or nil if none is scheduled.
+-- Returns the time of the first slot that the leader has not processed, or nil if none is
+-- scheduled.
 local function find_next_slot(job)
   local status = job.status
   if status.removed == true or status.paused_by or job.is_unparsed then
@@ -146,14 +149,15 @@ local function list_jobs(_, flags)
   if not jobs[1] then
     return cli.note "no jobs found; to add some, run moonkeeper apps deploy cron bundled:cron --config FILE"
   end
-  local overdue = list_overdue_names(jobs) -- Printing can block, which would make jobs look overdue.
+  -- Printing can block, which would make jobs look overdue.
+  local overdue = list_overdue_names(jobs)
   cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", format_row)
   if cli.output == "table" then
     note_overdue(overdue)
   end
 end
 
--- ---- history, run --------------------------------------------------------------------------------
+-- ---- history, run -------------------------------------------------------------------------------
 
 local function describe_exit(run)
   if type(run.reason) == "string" then
@@ -168,8 +172,8 @@ local function describe_exit(run)
   return format_text(run.err)
 end
 
--- Prefers duration_ms, because ended_ms is the time at which the result was recorded, which can be long after
--- the program has exited. A lost attempt has no duration_ms.
+-- Prefers duration_ms, because ended_ms is the time at which the result was recorded, which can be
+-- long after the program has exited. A lost attempt has no duration_ms.
 local function describe_duration(run)
   local started_ms = math.tointeger(run.started_ms)
   local ended_ms = math.tointeger(run.ended_ms)
@@ -187,7 +191,8 @@ end
 local function find_last_finished(runs)
   local last = {}
   for _, run in ipairs(runs) do
-    -- The runs are in the order of their slots, but `cron run --slot` can start an old slot at any time.
+    -- The runs are in the order of their slots, but `cron run --slot` can start an old slot at any
+    -- time.
     local is_later = (run.started_ms or math.huge) >= (last.started_ms or 0)
     local has_finished_attempt = run.node and run.state ~= "running"
     if has_finished_attempt and is_later then
@@ -209,8 +214,9 @@ local function print_failure_output(runs)
   end
 end
 
--- Returns the runs of a job, each with the time of its slot in slot_ms. The slot of a manual run has the form
--- TIME+SUFFIX. The queue stores the time of the request as its slot_ms, which is replaced with TIME here.
+-- Returns the runs of a job, each with the time of its slot in slot_ms. The slot of a manual run
+-- has the form TIME+SUFFIX. The queue stores the time of the request as its slot_ms, which is
+-- replaced with TIME here.
 local function list_runs(queue, job)
   local runs = queue:list("runs", { kind = job.name })
   for _, run in ipairs(runs) do
@@ -246,14 +252,15 @@ local function show_history(args, flags)
   print_failure_output(runs)
 end
 
--- Returns true if the text begins with a date, and lacks the suffix that the slot of a manual run has.
+-- Returns true if the text begins with a date, and lacks the suffix that the slot of a manual run
+-- has.
 local function is_plain_time(text)
   return text:find "^%d+%-%d+%-%d+" and not text:find "Z%+"
 end
 
--- Returns the run that `slot` names, or nil. `slot` is the slot or the ID of a run, or a time as `cron
--- history` shows it, in whole seconds. If several runs match, or if `slot` is nil, returns the one that
--- started last.
+-- Returns the run that `slot` names, or nil. `slot` is the slot or the ID of a run, or a time as
+-- `cron history` shows it, in whole seconds. If several runs match, or if `slot` is nil, returns
+-- the one that started last.
 local function find_run(queue, job, slot)
   if slot then
     local exact = queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
@@ -298,7 +305,8 @@ local function show_logs(args, flags)
   logs.show(queue, run, flags)
 end
 
--- Prints the outcome of a command: the message for people, or the record in the other output formats.
+-- Prints the outcome of a command: the message for people, or the record in the other output
+-- formats.
 local function print_outcome(message, record)
   if cli.output == "table" then
     return print(message)
@@ -306,8 +314,8 @@ local function print_outcome(message, record)
   cli.print(record)
 end
 
--- Returns the time of --slot. A time outside the schedule causes only a warning, because the schedule may
--- have been different then.
+-- Returns the time of --slot. A time outside the schedule causes only a warning, because the
+-- schedule may have been different then.
 local function parse_slot(job, text)
   local slot_ms = job.schedule:parse(text)
   if slot_ms < 0 or slot_ms >= YEAR_10000_MS then
@@ -354,8 +362,8 @@ end
 local function run_job(args, flags)
   local queue = catalog.open_queue(flags)
   local job, reply = catalog.fetch_job(flags, args[1])
-  -- The present time comes from the cluster, because this host's clock may differ. The queue adds a suffix
-  -- that makes the slot unique.
+  -- The present time comes from the cluster, because this host's clock may differ. The queue adds a
+  -- suffix that makes the slot unique.
   local slot_ms = flags.slot and parse_slot(job, flags.slot) or reply.wall_ms
   local time = os.date("!%Y-%m-%dT%H:%M:%SZ", slot_ms // 1000)
   if flags.slot then
@@ -382,7 +390,7 @@ local function run_job(args, flags)
   await_run(queue, job, created.id, flags)
 end
 
--- ---- pause, resume, cancel, purge ----------------------------------------------------------------
+-- ---- pause, resume, cancel, purge ---------------------------------------------------------------
 
 local function pause(args, flags)
   local job = catalog.fetch_job(flags, args[1])
@@ -433,8 +441,8 @@ local function purge(args, flags)
   print_outcome("deleted " .. cli.plural(count, "run"), { count = count, changed = count > 0 })
 end
 
--- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of its value
--- or false if it takes none, help text, optional short name }.
+-- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of
+-- its value or false if it takes none, help text, optional short name }.
 return {
   synopsis = "cron ACTION ...",
   about = "Manage the jobs of the bundled cron script.",

@@ -1,8 +1,8 @@
 -- Jobs with the setting `task`, whose runs submit a task and end with it.
 --
--- The task outlives the attempt if that attempt is stopped or its node fails. Its idempotency key is
--- therefore stored first, under PREFIX/delegated/JOB, so that a retry continues with the task and a later run
--- stops it.
+-- The task outlives the attempt if that attempt is stopped or its node fails. Its idempotency key
+-- is therefore stored first, under PREFIX/delegated/JOB, so that a retry continues with the task
+-- and a later run stops it.
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 local prefixes = require "cron.prefixes"
@@ -37,8 +37,8 @@ local function stop_task(delegation)
   end
 end
 
--- Returns the idempotency key for a run, once no task of an earlier run is left. The key is random, because
--- any user who may submit the kind could otherwise occupy it in advance.
+-- Returns the idempotency key for a run, once no task of an earlier run is left. The key is random,
+-- because any user who may submit the kind could otherwise occupy it in advance.
 ---@param record_key string Where the job's delegation is stored.
 ---@param current cron.Delegation Without its `key`.
 local function reserve_idempotency_key(record_key, current)
@@ -128,7 +128,7 @@ function delegate.build_function(queue, job)
   end
 end
 
--- ---- abandoned tasks -----------------------------------------------------------------------------
+-- ---- abandoned tasks ----------------------------------------------------------------------------
 
 -- Stops the task of a stored delegation, and deletes the key unless the job has written it again.
 local function discard(key, record)
@@ -146,8 +146,8 @@ local function is_gone(queue, name)
   return reply.kind.is_removed and reply.kind.running == 0
 end
 
--- Makes one try of delegate.stop_abandoned(), and raises an error on failure. Local reads are sufficient,
--- because this node has applied the claim of the run.
+-- Makes one try of delegate.stop_abandoned(), and raises an error on failure. Local reads are
+-- sufficient, because this node has applied the claim of the run.
 local function discard_abandoned(queue, configured, run)
   -- Tasks that were submitted under another `prefix`.
   for _, name in ipairs(prefixes.await_others(queue, run)) do
@@ -163,8 +163,8 @@ local function discard_abandoned(queue, configured, run)
   if own and not (job and job.task) then
     discard(own_key, own)
   end
-  -- Tasks of removed jobs. A job is new until its first success, and may be a removed one under another
-  -- name.
+  -- Tasks of removed jobs. A job is new until its first success, and may be a removed one under
+  -- another name.
   if not run.is_kind_new then
     return
   end
@@ -177,7 +177,8 @@ local function discard_abandoned(queue, configured, run)
   end
 end
 
--- Stops the tasks that a job may have left before it was renamed, or before it lost the setting `task`.
+-- Stops the tasks that a job may have left before it was renamed, or before it lost the setting
+-- `task`.
 -- After a change of `prefix`, also waits for the runs under the old one, and stops their tasks.
 -- Precedes every attempt. `configured` has the settings of the jobs by name.
 function delegate.stop_abandoned(queue, configured, run)

@@ -1,16 +1,18 @@
--- The health problems, metrics and events of cron jobs. Every node derives the first two from the replicated
--- records, so they remain available after a leader change and when the leader is not running this script.
+-- The health problems, metrics and events of cron jobs. Every node derives the first two from the
+-- replicated records, so they remain available after a leader change and when the leader is not
+-- running this script.
 --
--- In this file, `job` has the settings of a job, and `kind` has its status in the queue, including its
--- replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. record.cursor is a
--- cron.Cursor.
+-- In this file, `job` has the settings of a job, and `kind` has its status in the queue, including
+-- its replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. record.cursor
+-- is a cron.Cursor.
 --
 -- The entry points are monitor.on_result() and monitor.examine().
 local mk = require "moonkeeper"
 local backfill = require "cron.backfill"
 local plan = require "cron.plan"
 
-local UNSCHEDULED_MS = 5000 -- time for which a job may lack a scheduler or a node before that is reported
+-- time for which a job may lack a scheduler or a node before that is reported
+local UNSCHEDULED_MS = 5000
 -- Bounds of the time that a slot has to succeed; see find_deadline().
 local GRACE_MIN_MS = 60000
 local GRACE_MAX_MS = 3600000
@@ -37,7 +39,7 @@ local function describe_exit(run)
   return run.error or mk.unstable.job.describe_exit(run) or "ended without an exit status"
 end
 
--- ---- events and metrics --------------------------------------------------------------------------
+-- ---- events and metrics -------------------------------------------------------------------------
 
 local function choose_failure_severity(run)
   if run.outcome == "interrupted" and run.state ~= "failed" then
@@ -100,8 +102,8 @@ function monitor.on_result(run)
   record_event(run)
 end
 
--- Updates the time series of a job, or removes them if it is obsolete. Series outlive a restart of the app,
--- so they must be opened before they can be removed.
+-- Updates the time series of a job, or removes them if it is obsolete. Series outlive a restart of
+-- the app, so they must be opened before they can be removed.
 local function export_metrics(name, record, is_obsolete)
   -- A value of nil removes the series.
   local function set(metric, value, outcome)
@@ -120,26 +122,29 @@ local function export_metrics(name, record, is_obsolete)
   set("cron_paused", record.pause and 1)
   for _, outcome in ipairs(OUTCOMES) do
     local count = record.counts[outcome] or 0
-    -- A late success retracts an interruption in the record, but an exported counter must not decrease.
+    -- A late success retracts an interruption in the record, but an exported counter must not
+    -- decrease.
     if outcome == "interrupted" then
       count = count + (record.retracted or 0)
     end
-    -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
+    -- Rare outcomes are exported only after they first occur, because the number of time series is
+    -- limited.
     if count > 0 or outcome == "ok" or outcome == "failed" then
       set("cron_runs_total", count, outcome)
     end
   end
 end
 
--- ---- problems of one job -------------------------------------------------------------------------
+-- ---- problems of one job ------------------------------------------------------------------------
 
 local function format_command(kind, action, name)
   local text = ("moonkeeper cron %s %s"):format(action, name or kind.name)
   return kind.queue == "cron" and text or text .. " --prefix " .. kind.queue
 end
 
--- Returns the time of the job's last success, or 0. A success that was recorded by a clock that was far ahead
--- would excuse all failures until that time, so it counts only while the latest run has succeeded.
+-- Returns the time of the job's last success, or 0. A success that was recorded by a clock that was
+-- far ahead would excuse all failures until that time, so it counts only while the latest run has
+-- succeeded.
 local function find_last_success_ms(record)
   local succeeded_ms = record.succeeded_ms or 0
   local is_far_ahead = succeeded_ms > mk.unstable.cluster.median_wall_ms() + GRACE_MAX_MS
@@ -155,8 +160,8 @@ local function find_due_slot(record, schedule)
   local succeeded_ms = find_last_success_ms(record)
   local deployed_ms = cursor.deployed and cursor.deployed.wall_ms or 0
   local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
-  -- If the clock was behind at the deployment, deployed_ms is too early. The job is therefore never due
-  -- before the time from which it has actually been scheduled.
+  -- If the clock was behind at the deployment, deployed_ms is too early. The job is therefore never
+  -- due before the time from which it has actually been scheduled.
   local first_span = cursor.processed[1]
   local scheduled_ms = first_span and first_span.from_ms or cursor.considered_ms
   -- Missed slots are in no span. A cursor that release 0.9.0 has written lacks began_ms.
@@ -164,11 +169,13 @@ local function find_due_slot(record, schedule)
   return schedule:next(math.max(succeeded_ms, deployed_ms, resumed_ms, scheduled_ms))
 end
 
--- Returns the time by which the job must succeed again, which is overdue_ms after its due slot. Without that
--- setting, the following slot also gets a chance, and has about one interval of the schedule to succeed.
+-- Returns the time by which the job must succeed again, which is overdue_ms after its due slot.
+-- Without that setting, the following slot also gets a chance, and has about one interval of the
+-- schedule to succeed.
 --
--- For example, an hourly job that last succeeded at 09:01 is due at 10:00. The following slot is 11:00, so
--- the deadline is 12:00. A daily job also gets only one hour, GRACE_MAX_MS, after the following slot.
+-- For example, an hourly job that last succeeded at 09:01 is due at 10:00. The following slot is
+-- 11:00, so the deadline is 12:00. A daily job also gets only one hour, GRACE_MAX_MS, after the
+-- following slot.
 local function find_deadline(record, job)
   local cursor = record.cursor or {}
   local schedule = mk.cron.parse(job.schedule, { tz = job.tz })
@@ -203,8 +210,8 @@ local function is_behind_schedule(record)
   if current.node and not current.is_stopping then
     return record.queued > 0
   end
-  -- The current run is waiting or stopping, so one queued run is normal: the current run itself, or the one
-  -- that is about to replace it.
+  -- The current run is waiting or stopping, so one queued run is normal: the current run itself, or
+  -- the one that is about to replace it.
   return record.queued > 1
 end
 
@@ -233,8 +240,8 @@ local function describe_obstacle(kind)
   )
 end
 
--- Returns true if a run has failed permanently since the last success. The retries of the next run do not
--- change that.
+-- Returns true if a run has failed permanently since the last success. The retries of the next run
+-- do not change that.
 local function has_failed_run(record)
   local failure = record.failure
   if not failure or not IS_ERROR[failure.outcome] then
@@ -324,14 +331,15 @@ end
 -- Returns a problem if the job is failing, behind schedule or overdue.
 local function describe_health(kind, job)
   local obstacle = describe_obstacle(kind)
-  -- kind.is_overdue() takes the time that is left, and also arranges a new examination for when it runs
-  -- out.
+  -- kind.is_overdue() takes the time that is left, and also arranges a new examination for when it
+  -- runs out.
   local is_overdue = kind.is_late
     or kind.is_overdue(find_deadline(kind.record, job) - mk.unstable.cluster.median_wall_ms())
   if not obstacle and not is_overdue then
     return nil
   end
-  -- Unless the job has its own limit, a run that has failed permanently is an error even before the deadline.
+  -- Unless the job has its own limit, a run that has failed permanently is an error even before the
+  -- deadline.
   local has_failed = has_failed_run(kind.record) and not job.overdue_ms
   local is_error = is_overdue or has_failed
   return {
@@ -359,8 +367,8 @@ local function describe_failing_nodes(kind)
   }
 end
 
--- Returns why no node can run the job, or nil if one can. The second result is true if the return of an
--- offline or draining node would not help.
+-- Returns why no node can run the job, or nil if one can. The second result is true if the return
+-- of an offline or draining node would not help.
 local function explain_missing_node(kind, job)
   local has_matching_member = false
   for _, member in ipairs(kind.members) do

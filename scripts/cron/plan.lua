@@ -1,8 +1,10 @@
--- Decides what happens to the slots of a job, which are the times at which it is scheduled. These functions
--- do not read clocks or keys and have no side effects. Each due slot gets one of these actions:
+-- Decides what happens to the slots of a job, which are the times at which it is scheduled. These
+-- functions do not read clocks or keys and have no side effects. Each due slot gets one of these
+-- actions:
 --
 --   start   The slot is on time, so it runs unless the job's `overlap` setting forbids that.
---   queue   The slot is late, follows a late one or may follow a backfill. It runs after the earlier runs.
+--   queue   The slot is late, follows a late one or may follow a backfill. It runs after the
+--           earlier runs.
 --   miss    The slot is late, and the job's `missed` setting drops it.
 --   skip    The job was paused.
 --
@@ -42,7 +44,8 @@ function plan.due(schedule, after_ms, now_ms, limit)
   while at and at <= now_ms do
     count = count + 1
     slots[count] = at
-    -- Older slots are forgotten to save memory. One beyond the limit is kept, and becomes `after_ms`.
+    -- Older slots are forgotten to save memory. One beyond the limit is kept, and becomes
+    -- `after_ms`.
     slots[count - limit - 1] = nil
     if count % SLOTS_PER_CHECKPOINT == 0 then
       mk.task.checkpoint()

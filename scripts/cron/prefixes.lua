@@ -1,8 +1,9 @@
--- Keeps runs from overlapping when a deployment changes the setting `prefix`, and with it the queue.
+-- Keeps runs from overlapping when a deployment changes the setting `prefix`, and with it the
+-- queue.
 --
--- An attempt waits for the earlier attempts in the other queues of its app. Both queues are in use during a
--- rollout, so waiting for later ones could deadlock. Local reads are sufficient, because this node has
--- applied the claim of its own attempt.
+-- An attempt waits for the earlier attempts in the other queues of its app. Both queues are in use
+-- during a rollout, so waiting for later ones could deadlock. Local reads are sufficient, because
+-- this node has applied the claim of its own attempt.
 local mk = require "moonkeeper"
 
 local POLL_MS = 500
@@ -14,10 +15,11 @@ local function query(name, args)
   return assert(mk.raft.query("mk.jobs", name, args, LOCAL))
 end
 
--- Returns true if a cron job has an attempt under this lease whose fencing token precedes `token`. In this
--- function and the next, `queue` is the name of a queue.
+-- Returns true if a cron job has an attempt under this lease whose fencing token precedes `token`.
+-- In this function and the next, `queue` is the name of a queue.
 local function has_earlier_attempt(queue, lease, token)
-  -- An attempt is lost once its lease has ended. No node records that in a former queue, so it stays listed.
+  -- An attempt is lost once its lease has ended. No node records that in a former queue, so it
+  -- stays listed.
   local is_alive, err = mk.lease.get(lease, LOCAL)
   assert(not err, err)
   if not is_alive then

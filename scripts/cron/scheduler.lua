@@ -1,18 +1,19 @@
--- Submits the due slots of each job, on the leader. A slot is a time at which a job is scheduled, and the
--- job's cursor records which slots have been decided. The runs and the cursor change in one command, which
--- fails if another leader or a pause has come first, so no slot is submitted twice.
+-- Submits the due slots of each job, on the leader. A slot is a time at which a job is scheduled,
+-- and the job's cursor records which slots have been decided. The runs and the cursor change in one
+-- command, which fails if another leader or a pause has come first, so no slot is submitted twice.
 --
--- In this file, `options` are the settings of a job, `record` is its replicated record in the queue, and
--- `change` is a cron.Change, which mk.unstable.queue.advance applies to that record.
+-- In this file, `options` are the settings of a job, `record` is its replicated record in the
+-- queue, and `change` is a cron.Change, which mk.unstable.queue.advance applies to that record.
 --
--- Scheduler:run() starts one task per job, which repeats Job:run_once(): read the record, decide the due
--- slots, commit, and sleep until the next slot. To *decide* a slot is to start or queue a run for it, or to
--- record it as missed or skipped; see cron.plan.
+-- Scheduler:run() starts one task per job, which repeats Job:run_once(): read the record, decide
+-- the due slots, commit, and sleep until the next slot. To *decide* a slot is to start or queue a
+-- run for it, or to record it as missed or skipped; see cron.plan.
 --
--- The wall clock can be set forward or back, so the cursor has two parts. considered_ms is where the search
--- for due slots resumes, and moves back with the clock. `processed` lists the time intervals, or *spans*,
--- whose slots have been submitted or skipped, and never shrinks. If an hourly job has run at 12:00 and the
--- clock is then set to 11:30, considered_ms becomes 11:30, but 12:00 does not run again.
+-- The wall clock can be set forward or back, so the cursor has two parts. considered_ms is where
+-- the search for due slots resumes, and moves back with the clock. `processed` lists the time
+-- intervals, or *spans*, whose slots have been submitted or skipped, and never shrinks. If an
+-- hourly job has run at 12:00 and the clock is then set to 11:30, considered_ms becomes 11:30, but
+-- 12:00 does not run again.
 local mk = require "moonkeeper"
 local backfill = require "cron.backfill"
 local clock = require "cron.clock"
@@ -23,7 +24,8 @@ local RETRY_MS = 1000
 local POLL_MS = 10000 -- interval for checking the wall clock
 local AHEAD_MS = 60000 -- time by which a cursor may be ahead of the clock without special treatment
 local SLOTS_MAX = 50 -- per command
-local COMMANDS_MAX = 128 -- Thousands of jobs can be due at once, and would exhaust the pending requests.
+-- Thousands of jobs can be due at once, and would exhaust the pending requests.
+local COMMANDS_MAX = 128
 
 local encode = mk.msgpack.encode
 
@@ -50,7 +52,7 @@ local encode = mk.msgpack.encode
 ---@field version integer? The version that the stored cursor must still have.
 ---@field fence mk.Holder?
 
--- ---- one job -------------------------------------------------------------------------------------
+-- ---- one job ------------------------------------------------------------------------------------
 
 -- Returns a deep copy of the stored cursor, or an empty cursor if the job has none yet.
 local function copy_cursor(record)
@@ -82,13 +84,15 @@ local function load_cursor(record, options)
   return cursor
 end
 
--- Returns true if the clock shows a time well before the deployment, so that it is wrong or was wrong then.
+-- Returns true if the clock shows a time well before the deployment, so that it is wrong or was
+-- wrong then.
 local function is_before_deployment(cursor, now_ms)
   return cursor.deployed ~= nil and cursor.deployed.wall_ms > now_ms + AHEAD_MS
 end
 
--- Moves the cursor of a change after a step of the clock, but never to a time before the deployment. A cursor
--- that release 0.4 has imported can lack that time. Sets change.forget_after if the cursor moves back.
+-- Moves the cursor of a change after a step of the clock, but never to a time before the
+-- deployment. A cursor that release 0.4 has imported can lack that time. Sets change.forget_after
+-- if the cursor moves back.
 local function follow_clock(change, options, now_ms)
   local cursor = change.cursor
   local earliest_ms = math.mininteger
@@ -112,12 +116,14 @@ local function follow_clock(change, options, now_ms)
   if cursor.considered_ms < earliest_ms then
     cursor.began_ms = nil
   end
-  -- Moves a cursor that is ahead back to the clock, and one that precedes the deployment forward to it.
+  -- Moves a cursor that is ahead back to the clock, and one that precedes the deployment forward to
+  -- it.
   cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
 end
 
--- Returns the pause within which the due slots may have fallen, or nil. A pause that has ended counts until
--- the cursor has recorded it, because no leader may have been scheduling the job while it lasted.
+-- Returns the pause within which the due slots may have fallen, or nil. A pause that has ended
+-- counts until the cursor has recorded it, because no leader may have been scheduling the job while
+-- it lasted.
 local function find_pause(record, cursor)
   if record.pause then
     return record.pause
@@ -126,8 +132,8 @@ local function find_pause(record, cursor)
   if not ended or ended.version == cursor.pause_version then
     return nil
   end
-  -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any voter. The
-  -- stamp from Job:hold() is therefore preferred.
+  -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any
+  -- voter. The stamp from Job:hold() is therefore preferred.
   if cursor.resumed and cursor.resumed.version == ended.version then
     return { user = ended.user, until_ms = clock.correct(cursor.resumed.stamp).wall_ms }
   end
@@ -150,7 +156,8 @@ function Job:commit(change, record)
   local scheduler = self.scheduler
   change.version = record.cursor_version
   change.fence = scheduler.lead
-  -- While a schedule is pending, the cursor still applies to the previous one, and not to self.schedule.
+  -- While a schedule is pending, the cursor still applies to the previous one, and not to
+  -- self.schedule.
   if not change.cursor.pending then
     change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
   end
@@ -172,8 +179,8 @@ function Job:track_stranded_run(options, stranded)
   end
 end
 
--- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids late
--- runs.
+-- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids
+-- late runs.
 function Job:has_waited_too_long(options)
   return self.stranded_ms ~= nil and mk.time.now_ms() - self.stranded_ms > options.window_ms
 end
@@ -190,13 +197,13 @@ local function find_delay(now_ms)
     return nil -- This leader has had no dispute.
   end
   until_ms = until_ms + RETRY_MS -- The job may have been asleep when the dispute ended.
-  -- The times of the dispute are monotonic, but the end of the delay is compared with slots in wall-clock
-  -- time.
+  -- The times of the dispute are monotonic, but the end of the delay is compared with slots in
+  -- wall-clock time.
   return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
 end
 
--- Takes the place of advance() while the clock is in doubt. It records the moment of a deployment and of the
--- end of a pause, which any later leader can then date by its own clock.
+-- Takes the place of advance() while the clock is in doubt. It records the moment of a deployment
+-- and of the end of a pause, which any later leader can then date by its own clock.
 function Job:hold(options, record)
   local cursor = copy_cursor(record)
   local stored = encode(cursor)
@@ -219,8 +226,8 @@ function Job:hold(options, record)
   self.was_paused = record.pause ~= nil
 end
 
--- Adds decisions to a change, and moves its cursor past them. Commits the change whenever it is full. Returns
--- the last change, which is not committed, and the record to which it applies.
+-- Adds decisions to a change, and moves its cursor past them. Commits the change whenever it is
+-- full. Returns the last change, which is not committed, and the record to which it applies.
 function Job:add_decisions(change, record, decisions)
   local cursor = change.cursor
   for _, slot in ipairs(decisions) do
@@ -238,7 +245,8 @@ function Job:add_decisions(change, record, decisions)
   return change, record
 end
 
--- Logs the due slots that exceed the history limit. Returns their count for cron.Change.omitted, or nil.
+-- Logs the due slots that exceed the history limit. Returns their count for cron.Change.omitted, or
+-- nil.
 function Job:report_omitted(options, due, pause)
   if due.omitted <= 0 then
     return nil
@@ -256,8 +264,8 @@ function Job:advance(options, record, stranded, now_ms)
   local cursor = load_cursor(record, options)
   local change = { cursor = cursor, slots = {} }
   local pause = find_pause(record, cursor)
-  -- A job that was deployed while the clock was ahead has no slots until that time comes. An operator repairs
-  -- this by pausing and resuming the job, which resets the time of the deployment.
+  -- A job that was deployed while the clock was ahead has no slots until that time comes. An
+  -- operator repairs this by pausing and resuming the job, which resets the time of the deployment.
   if pause and is_before_deployment(cursor, now_ms) then
     cursor.deployed = clock.stamp()
   end
@@ -299,7 +307,8 @@ function Job:choose_wait_ms(options, record, cursor)
   return math.max(0, wait_ms)
 end
 
--- Submits the due slots. Returns the delay until the next pass, or nil to wait until the job is woken.
+-- Submits the due slots. Returns the delay until the next pass, or nil to wait until the job is
+-- woken.
 function Job:run_once()
   local scheduler = self.scheduler
   local options = scheduler.configured[self.name]
@@ -311,7 +320,8 @@ function Job:run_once()
     self.schedule = mk.cron.parse(options.schedule, { tz = options.tz })
     self.options = options
   end
-  -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then woken.
+  -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then
+  -- woken.
   if not scheduler.clock:is_trusted() then
     self:hold(options, record)
     return nil
@@ -330,7 +340,8 @@ end
 function Job:run()
   while true do
     self.wake:clear()
-    -- As with pcall, `result` is the delay that run_once() has returned, or the error that it has raised.
+    -- As with pcall, `result` is the delay that run_once() has returned, or the error that it has
+    -- raised.
     local ok, result = mk.task.try(self.run_once, self)
     if ok then
       self.wake:wait(result)
@@ -345,7 +356,7 @@ function Job:run()
   end
 end
 
--- ---- all jobs ------------------------------------------------------------------------------------
+-- ---- all jobs -----------------------------------------------------------------------------------
 
 ---@class cron.Scheduler
 ---@field queue mk.Queue

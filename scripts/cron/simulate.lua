@@ -67,7 +67,8 @@ local function read_limit(flags)
   return math.tointeger(tonumber(flags.limit)) or DEFAULT_LIMIT
 end
 
--- Returns a row for each of the first `limit` slots of the jobs, and whether there are further slots.
+-- Returns a row for each of the first `limit` slots of the jobs, and whether there are further
+-- slots.
 local function list_slots(jobs, flags, limit)
   local iterators = {}
   local rows = mk.array {}

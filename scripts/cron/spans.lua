@@ -1,6 +1,6 @@
--- Sorted lists of disjoint intervals (from_ms, to_ms]. When a list exceeds its size limit, neighboring
--- intervals are merged instead of discarded, so the list still includes every point in time that it included
--- before.
+-- Sorted lists of disjoint intervals (from_ms, to_ms]. When a list exceeds its size limit,
+-- neighboring intervals are merged instead of discarded, so the list still includes every point in
+-- time that it included before.
 local SPANS_MAX = 50
 
 local spans = {}

@@ -79,8 +79,8 @@ function view.job(name, kind)
   return job
 end
 
---- Returns the record of a run, as `cron history` prints it in JSON. A finished run has its outcome as
---- `state`.
+--- Returns the record of a run, as `cron history` prints it in JSON. A finished run has its outcome
+--- as `state`.
 ---@param run mk.Run
 function view.run(run)
   local record = {}

@@ -1,7 +1,9 @@
--- Limits the streams, watches and calls of each user, so that they cannot exhaust the script's memory.
+-- Limits the streams, watches and calls of each user, so that they cannot exhaust the script's
+-- memory.
 --
--- A stream or a watch holds a *claim* on an estimated number of *units*, each 1 KiB of the heap. Together,
--- they may use three quarters of the heap. Short-lived work is measured instead; see claim_heap().
+-- A stream or a watch holds a *claim* on an estimated number of *units*, each 1 KiB of the heap.
+-- Together, they may use three quarters of the heap. Short-lived work is measured instead; see
+-- claim_heap().
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
@@ -40,7 +42,8 @@ local function add_units(user, units)
   end
 end
 
--- Must run within core.call_atomic(), so that a task that is killed cannot leave the totals inconsistent.
+-- Must run within core.call_atomic(), so that a task that is killed cannot leave the totals
+-- inconsistent.
 local function resize(claim, units)
   add_units(claim.user, units - claim.units)
   claim.units = units
@@ -58,8 +61,9 @@ function Claim:add(units)
   core.call_atomic(resize, self, self.units + units)
 end
 
---- Returns whether the user may allocate more. It must hold less than twice the remaining free capacity, so
---- one user gets two thirds: of 900 units, it can take 600, at which point 300 are free.
+--- Returns whether the user may allocate more. It must hold less than twice the remaining free
+--- capacity, so one user gets two thirds: of 900 units, it can take 600, at which point 300 are
+--- free.
 ---@param user string? nil for clients that need no token.
 ---@param is_renewal? boolean Whether the capacity is needed to renew leases.
 function capacity.has_room(user, is_renewal)
@@ -70,16 +74,16 @@ function capacity.has_room(user, is_renewal)
   return (totals_by_user[user] or 0) < 2 * free
 end
 
---- Raises an error if the user may not create another watch. Unlike other temporary errors, it does not have
---- the status UNAVAILABLE, because etcd.watch would then end the whole stream.
+--- Raises an error if the user may not create another watch. Unlike other temporary errors, it does
+--- not have the status UNAVAILABLE, because etcd.watch would then end the whole stream.
 function capacity.check(user)
   if not capacity.has_room(user) then
     messages.fail(codes.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
   end
 end
 
---- Reserves capacity for a user, without checking has_room(). The result must be assigned to a <close>
---- variable.
+--- Reserves capacity for a user, without checking has_room(). The result must be assigned to a
+--- <close> variable.
 function capacity.claim(user, units)
   local claim = setmetatable({ user = user, units = 0 }, Claim)
   claim:add(units)
@@ -93,8 +97,9 @@ local HEAP_CLAIM = setmetatable({}, {
   end,
 })
 
---- Charges the allocations of the current task to its user, whose other claims wait while it uses too much
---- of the heap. The result must be assigned to a <close> variable. Its holder may wait only for the node.
+--- Charges the allocations of the current task to its user, whose other claims wait while it uses
+--- too much of the heap. The result must be assigned to a <close> variable. Its holder may wait
+--- only for the node.
 function capacity.claim_heap()
   core.claim_heap()
   return HEAP_CLAIM

@@ -1,19 +1,20 @@
--- The etcd Cluster, Maintenance and Auth APIs. They only describe the cluster and verify tokens; members and
--- users are changed with moonkeeper's own commands.
+-- The etcd Cluster, Maintenance and Auth APIs. They only describe the cluster and verify tokens;
+-- members and users are changed with moonkeeper's own commands.
 local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
 local cluster = {}
 
--- Clients select paths and features based on this version. Version 3.5.13 is the first etcd release with
--- reliable watch progress notifications.
+-- Clients select paths and features based on this version. Version 3.5.13 is the first etcd release
+-- with reliable watch progress notifications.
 cluster.VERSION = "3.5.13"
 
 local ALARM_ACTIVATE = 1
 
--- Handles MemberList. The method is public, because Patroni lists the members before it authenticates.
--- Unauthenticated clients and programs under `moonkeeper run` see only the address that they already use.
+-- Handles MemberList. The method is public, because Patroni lists the members before it
+-- authenticates. Unauthenticated clients and programs under `moonkeeper run` see only the address
+-- that they already use.
 function cluster.list_members(_, req)
   local members = {}
   local is_under_run_command = req.headers["moonkeeper-run"] ~= nil
@@ -88,8 +89,8 @@ function cluster.authenticate(request, req)
   if name and name == request.name then
     return { header = messages.header(), token = request.password }
   end
-  -- Only a node that requires no tokens accepts a request without a user. Clients recognize this error, and
-  -- continue without a token.
+  -- Only a node that requires no tokens accepts a request without a user. Clients recognize this
+  -- error, and continue without a token.
   if req.authenticated and not req.user then
     messages.fail(codes.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
   end

@@ -1,4 +1,5 @@
--- The gRPC status codes that the etcd API uses. The gRPC specification defines their names and numbers.
+-- The gRPC status codes that the etcd API uses. The gRPC specification defines their names and
+-- numbers.
 return {
   UNKNOWN = 2,
   INVALID_ARGUMENT = 3,

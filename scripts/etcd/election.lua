@@ -1,9 +1,9 @@
--- The etcd Election service. An election is a queue as in etcd.lock, whose owner is the leader. In this file,
--- "leader" always means that client, and never the Raft leader. etcd reports the errors of this service with
--- the status UNKNOWN.
+-- The etcd Election service. An election is a queue as in etcd.lock, whose owner is the leader. In
+-- this file, "leader" always means that client, and never the Raft leader. etcd reports the errors
+-- of this service with the status UNKNOWN.
 --
--- A `place` is the etcd.Place of a candidate. A `leader` in a request is the LeaderKey that Campaign has
--- returned.
+-- A `place` is the etcd.Place of a candidate. A `leader` in a request is the LeaderKey that
+-- Campaign has returned.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local lock = require "etcd.lock"
@@ -29,8 +29,9 @@ function election.campaign(request, req)
   return lock.acquire(request, request.value or "", req, campaign_response)
 end
 
--- Runs an operation on the key of a campaign, unless that key has been deleted since. In that case, the empty
--- branch `otherwise` runs, so that the result has succeeded = false instead of being a conflict.
+-- Runs an operation on the key of a campaign, unless that key has been deleted since. In that case,
+-- the empty branch `otherwise` runs, so that the result has succeeded = false instead of being a
+-- conflict.
 local function change_key(leader, op)
   op.key = leader.key
   return lock.propose("txn", {
@@ -78,8 +79,9 @@ function election.leader(request)
   return leader_response(found.item, found.index)
 end
 
--- ---- Observe -------------------------------------------------------------------------------------
--- Values are read inside Stream:send_lazily, so that a client that does not read holds none in the heap.
+-- ---- Observe ------------------------------------------------------------------------------------
+-- Values are read inside Stream:send_lazily, so that a client that does not read holds none in the
+-- heap.
 
 ---@class etcd.Observer
 ---@field stream etcd.Stream
@@ -100,8 +102,8 @@ local function report(observer, record, revision)
   return leader_response(record, revision)
 end
 
--- Reads the current leader into the observer. Returns the response for it, or nil if there is nothing to
--- send.
+-- Reads the current leader into the observer. Returns the response for it, or nil if there is
+-- nothing to send.
 local function read_leader(observer)
   local found = lock.find { prefix = observer.prefix, sort = "created" }
   observer.key = nil
@@ -109,7 +111,8 @@ local function read_leader(observer)
   return found.item and report(observer, found.item, found.index)
 end
 
--- Returns the response to the next change, if any. Closes the watch when the leader must be read again.
+-- Returns the response to the next change, if any. Closes the watch when the leader must be read
+-- again.
 local function read_change(observer, watch)
   local change, err = watch:next(0)
   if not change then
@@ -144,7 +147,8 @@ local function follow_leader(observer)
   end
 end
 
---- Checks that the user may observe, so that the JSON gateway can report an error as an HTTP status.
+--- Checks that the user may observe, so that the JSON gateway can report an error as an HTTP
+--- status.
 function election.check(request)
   lock.find({ prefix = lock.prefix_of(request), keys_only = true }, { read = "local" })
 end

@@ -20,8 +20,8 @@ local EQUIVALENTS = {
   Snapshot = "backup",
 }
 
--- Returns the texts that precede and follow a message. It is preceded by a byte that tells whether it is
--- compressed, and by its size.
+-- Returns the texts that precede and follow a message. It is preceded by a byte that tells whether
+-- it is compressed, and by its size.
 local function frame(size)
   return (">BI4"):pack(0, size), ""
 end
@@ -40,7 +40,8 @@ local function decode(type_name, bytes)
   )
 end
 
--- Returns the headers or trailers for an error. A denied client that has no user is asked to authenticate.
+-- Returns the headers or trailers for an error. A denied client that has no user is asked to
+-- authenticate.
 local function status_of(err, req)
   if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = req.has_token and INVALID_TOKEN or messages.NO_USER
@@ -48,8 +49,8 @@ local function status_of(err, req)
   return { ["grpc-status"] = err.grpc_code, ["grpc-message"] = err.message:gsub("%c", " ") }
 end
 
--- Returns the HTTP response of a streaming call. The server later calls its `body` to run the stream, and
--- then sends its `trailers`.
+-- Returns the HTTP response of a streaming call. The server later calls its `body` to run the
+-- stream, and then sends its `trailers`.
 local function open_stream(method, req)
   local response = {}
   function response.body(send, receive)

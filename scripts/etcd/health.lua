@@ -1,4 +1,5 @@
--- The standard gRPC health service, grpc.health.v1. Like /health, it reports whether the node is ready.
+-- The standard gRPC health service, grpc.health.v1. Like /health, it reports whether the node is
+-- ready.
 local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -37,8 +38,8 @@ local latest -- the status from the last poll, which is reused until expires_ms
 local expires_ms = 0
 local is_polling = false
 local polled = mk.task.event()
--- is_polling and `polled` form a mutex, which closing this value releases. A channel could not serve as the
--- mutex, because a canceled task must release it too, and cannot use a channel.
+-- is_polling and `polled` form a mutex, which closing this value releases. A channel could not
+-- serve as the mutex, because a canceled task must release it too, and cannot use a channel.
 local POLLING = setmetatable({}, {
   __close = function()
     is_polling = false

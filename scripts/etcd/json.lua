@@ -1,7 +1,8 @@
 -- The JSON gateway: requests and responses in the Protocol Buffers JSON mapping over HTTP/1.1.
 --
--- A request is converted to the same table as a gRPC request, so the handlers do not depend on the protocol.
--- The body of a streaming call is a *sequence*: all of its requests, as consecutive JSON objects.
+-- A request is converted to the same table as a gRPC request, so the handlers do not depend on the
+-- protocol. The body of a streaming call is a *sequence*: all of its requests, as consecutive JSON
+-- objects.
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
@@ -31,7 +32,7 @@ local LIST_ELEMENTS_MAX = 4096 -- in all lists of a request
 local SEQUENCE_BYTES_MAX = 64 << 10
 local SEQUENCE_REQUESTS_MAX = 128
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 -- The JSON mapping accepts the name of a field both as it is declared and in camel case.
 for _, fields in pairs(protobuf.types) do
@@ -40,8 +41,8 @@ for _, fields in pairs(protobuf.types) do
   end
 end
 
--- For each kind of field, a function(value, field, left) that converts a JSON value. `left.elements` is the
--- number of list elements that the request may still contain.
+-- For each kind of field, a function(value, field, left) that converts a JSON value.
+-- `left.elements` is the number of list elements that the request may still contain.
 local read = {}
 
 function read.string(value)
@@ -140,8 +141,8 @@ local function decode(type_name, text)
   return read_message(object, type_name, { elements = LIST_ELEMENTS_MAX })
 end
 
--- Returns an iterator that decodes a sequence of objects. Balancing the braces is enough to find the end of
--- an object, because no valid string in a streaming request contains a brace.
+-- Returns an iterator that decodes a sequence of objects. Balancing the braces is enough to find
+-- the end of an object, because no valid string in a streaming request contains a brace.
 local function iterate_sequence(type_name, text)
   local position = 1 -- start of the next object, or nil after the last one
   return function()
@@ -159,8 +160,8 @@ local function iterate_sequence(type_name, text)
   end
 end
 
--- Raises an error unless every request is valid. The requests are decoded again when they are needed, because
--- their tables can be many times as large as the text.
+-- Raises an error unless every request is valid. The requests are decoded again when they are
+-- needed, because their tables can be many times as large as the text.
 local function check_sequence(type_name, text)
   if #text > SEQUENCE_BYTES_MAX then
     messages.raise { code = "too_large" }
@@ -174,7 +175,7 @@ local function check_sequence(type_name, text)
   end
 end
 
--- ---- responses -----------------------------------------------------------------------------------
+-- ---- responses ----------------------------------------------------------------------------------
 
 -- An error message can quote a key that is not UTF-8, which mk.json.encode would reject.
 local function printable(message)
@@ -207,8 +208,8 @@ local function frame_plain()
   return "", ""
 end
 
--- Validates the first request while an error can still set the HTTP status. Returns a function(send) that
--- runs the stream from its beginning.
+-- Validates the first request while an error can still set the HTTP status. Returns a
+-- function(send) that runs the stream from its beginning.
 local function open_stream(method, req)
   transport.check_stream_request(req.body)
   local read_first = iterate_sequence(method.input, req.body)
@@ -222,7 +223,8 @@ local function open_stream(method, req)
   end
 end
 
--- Returns the HTTP response for a gRPC error. A denied client that has no user is asked to authenticate.
+-- Returns the HTTP response for a gRPC error. A denied client that has no user is asked to
+-- authenticate.
 local function error_response(err, req)
   if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = messages.NO_USER
@@ -234,8 +236,9 @@ local function error_response(err, req)
   )
 end
 
--- Returns the body as a string, or as a function(send) that streams it. Lease renewals are a streaming
--- method, but end with their last request, so their responses are collected in one string.
+-- Returns the body as a string, or as a function(send) that streams it. Lease renewals are a
+-- streaming method, but end with their last request, so their responses are collected in one
+-- string.
 local function build_body(method, req)
   transport.admit(method, req)
   if method.unary then

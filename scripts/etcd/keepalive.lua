@@ -1,11 +1,12 @@
--- The LeaseKeepAlive method. The Go client renews all of its leases over one stream, so the throughput of a
--- stream must not depend on the time that a commit takes.
+-- The LeaseKeepAlive method. The Go client renews all of its leases over one stream, so the
+-- throughput of a stream must not depend on the time that a commit takes.
 --
--- The stream's main task collects lease IDs in batches, and each batch has a task that renews them. A batch
--- starts when it is full or when the previous one has finished. Batches send their responses in order.
+-- The stream's main task collects lease IDs in batches, and each batch has a task that renews them.
+-- A batch starts when it is full or when the previous one has finished. Batches send their
+-- responses in order.
 --
--- `batches` lists the unfinished batches, oldest first. Without spare capacity (etcd.capacity), a batch is
--- already full at SMALL_BATCH_IDS.
+-- `batches` lists the unfinished batches, oldest first. Without spare capacity (etcd.capacity), a
+-- batch is already full at SMALL_BATCH_IDS.
 local capacity = require "etcd.capacity"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
@@ -27,8 +28,8 @@ local FOR_RENEWAL <const> = true -- may use the capacity that is reserved for re
 ---@field due mk.TaskEvent Set when the batch should start.
 ---@field done mk.TaskEvent Set when its responses have been sent.
 
--- Sends the responses for the first IDs, as many as the reply covers. Returns the remaining IDs. A response
--- omits TTL if its lease has expired.
+-- Sends the responses for the first IDs, as many as the reply covers. Returns the remaining IDs. A
+-- response omits TTL if its lease has expired.
 local function respond(stream, ids, reply)
   local _ <close> = stream:lock()
   local header = messages.header(reply.index)
@@ -42,8 +43,8 @@ local function renew(ids)
   return core.request("renew_leases", ids)
 end
 
--- The task of a batch. It renews the leases once the batch is due, responds after all earlier batches have
--- responded, and then makes the next batch due.
+-- The task of a batch. It renews the leases once the batch is due, responds after all earlier
+-- batches have responded, and then makes the next batch due.
 local function run_batch(stream, batches, batch)
   batch.due:wait()
   batch.is_open = false
@@ -80,8 +81,8 @@ local function start_batch(batch)
   batch.due:set()
 end
 
--- Adds a request to the open batch. Waits if the stream may not hold more requests, so that flow control
--- stops the client.
+-- Adds a request to the open batch. Waits if the stream may not hold more requests, so that flow
+-- control stops the client.
 local function add_request(stream, batches, request)
   local batch = batches[#batches]
   if not batch or not batch.is_open then

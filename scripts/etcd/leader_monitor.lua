@@ -1,6 +1,6 @@
--- Ends the streams that require a leader when the node is *stale*, that is, when it has been unable to keep
--- up with the log for a few seconds. One task serves all streams, because a task for each would take a
--- large part of the heap.
+-- Ends the streams that require a leader when the node is *stale*, that is, when it has been unable
+-- to keep up with the log for a few seconds. One task serves all streams, because a task for each
+-- would take a large part of the heap.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
@@ -17,7 +17,8 @@ function leader_monitor.observe()
   has_had_leader = has_had_leader or mk.raft.status().leader_id ~= nil
 end
 
---- Returns true if the node has had a leader since it started, and has been without one for seconds.
+--- Returns true if the node has had a leader since it started, and has been without one for
+--- seconds.
 function leader_monitor.has_lost_leader()
   if not has_had_leader then
     return false
@@ -26,7 +27,8 @@ function leader_monitor.has_lost_leader()
   return health and health.is_stale
 end
 
---- Arranges to call stream:mark_leader_lost() and to cancel the current task when the node is stale.
+--- Arranges to call stream:mark_leader_lost() and to cancel the current task when the node is
+--- stale.
 function leader_monitor.add(stream)
   tasks_by_stream[stream] = core.current()
   has_streams:set()
@@ -42,7 +44,8 @@ local function end_streams()
   for stream, task in pairs(ending) do
     stream:mark_leader_lost()
     task:cancel "the node has no leader"
-    -- A canceled task has only a short time to unwind, so it gets to run before many more are canceled.
+    -- A canceled task has only a short time to unwind, so it gets to run before many more are
+    -- canceled.
     mk.task.checkpoint()
   end
 end

@@ -1,5 +1,5 @@
--- The etcd lease API, mapped to kv leases. TTLs are in seconds. In a request, an ID of 0 is the same as no
--- ID.
+-- The etcd lease API, mapped to kv leases. TTLs are in seconds. In a request, an ID of 0 is the
+-- same as no ID.
 local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -19,7 +19,8 @@ function lease.grant(request, req)
   local result = messages.propose("lease_grant", {
     ttl_ms = ttl * 1000,
     id = request.ID ~= 0 and request.ID or nil,
-    group = req.headers["moonkeeper-run"], -- `moonkeeper run` revokes the group when its program exits.
+    -- `moonkeeper run` revokes the group when its program exits.
+    group = req.headers["moonkeeper-run"],
   })
   return { header = messages.header(result.index), ID = result.id, TTL = ttl }
 end

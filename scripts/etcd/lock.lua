@@ -1,13 +1,13 @@
 -- The etcd Lock service, and the queue on which the Election service builds.
 --
--- A queue consists of the keys NAME/LEASE, where LEASE is hexadecimal. The key with the lowest creation
--- revision is the owner. Client libraries use the same layout for the locks and elections that they
--- implement themselves, so both kinds of clients can share a name.
+-- A queue consists of the keys NAME/LEASE, where LEASE is hexadecimal. The key with the lowest
+-- creation revision is the owner. Client libraries use the same layout for the locks and elections
+-- that they implement themselves, so both kinds of clients can share a name.
 --
--- A call writes its key (join), waits until no older key is left (wait_for_ownership), and confirms that its
--- own key still exists (take_ownership). If it ends before that, it removes the key (leave). A client that
--- repeats a call uses the same key, so calls recognize their own write by the key's `version`, which is the
--- revision of its last write.
+-- A call writes its key (join), waits until no older key is left (wait_for_ownership), and confirms
+-- that its own key still exists (take_ownership). If it ends before that, it removes the key
+-- (leave). A client that repeats a call uses the same key, so calls recognize their own write by
+-- the key's `version`, which is the revision of its last write.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
@@ -24,13 +24,14 @@ local RETRY_MS = 100
 local LEAVE_TIMEOUT_MS = 60000 -- outlasts an election
 local LOCAL_READ = { read = "local" }
 
--- ---- shared with the Election service ------------------------------------------------------------
+-- ---- shared with the Election service -----------------------------------------------------------
 
 function lock.prefix_of(request)
   return (request.name or "") .. "/"
 end
 
---- Returns the requested lease ID. If there is none, grants a lease that is never renewed, as etcd does.
+--- Returns the requested lease ID. If there is none, grants a lease that is never renewed, as etcd
+--- does.
 function lock.lease_of(id, req)
   if (id or 0) ~= 0 then
     return id
@@ -47,14 +48,16 @@ function lock.propose(command, args)
   return messages.check(result, err)
 end
 
---- Returns { item, index }: the first record that the arguments of a cursor select, if any, and the revision.
+--- Returns { item, index }: the first record that the arguments of a cursor select, if any, and the
+--- revision.
 function lock.find(args, opts)
   args.limit = 1
   local records <close> = messages.check(cursor.open(args, opts))
   return { item = records.page.items[1], index = records.page.index }
 end
 
---- Calls fn until it raises no transient error. An election or an overload must not end a long wait.
+--- Calls fn until it raises no transient error. An election or an overload must not end a long
+--- wait.
 function lock.retry(fn, ...)
   while true do
     local result, err = messages.try(fn, ...)
@@ -68,7 +71,7 @@ function lock.retry(fn, ...)
   end
 end
 
--- ---- the queue -----------------------------------------------------------------------------------
+-- ---- the queue ----------------------------------------------------------------------------------
 
 ---@class etcd.Place The position of one call in a queue.
 ---@field prefix string
@@ -79,17 +82,17 @@ end
 ---@field created integer? Creation revision of the key, which determines its position.
 ---@field has_predecessor boolean? Whether this call has seen a key ahead of its own.
 
--- Removes the key of a call that has failed or was canceled. The client may already have repeated the call on
--- another node, and may even own the lock. The key is therefore removed only if no other call has written it.
--- Nothing waits for the removal, because a canceled task has little time. If it fails, the key remains until
--- its lease ends.
+-- Removes the key of a call that has failed or was canceled. The client may already have repeated
+-- the call on another node, and may even own the lock. The key is therefore removed only if no
+-- other call has written it. Nothing waits for the removal, because a canceled task has little
+-- time. If it fails, the key remains until its lease ends.
 local function leave(place)
   if place.is_owner then
     return
   end
   local compare = { { key = place.key, version = place.written } }
-  -- Unless another key was ahead, a key that existed before this call may belong to the owner, who has merely
-  -- repeated its call. In that case, only a key that this call has created is removed.
+  -- Unless another key was ahead, a key that existed before this call may belong to the owner, who
+  -- has merely repeated its call. In that case, only a key that this call has created is removed.
   if not place.has_predecessor then
     table.insert(compare, { key = place.key, created = place.written })
   end
@@ -104,10 +107,10 @@ end
 
 -- Writes the key of a call and returns its place. leave() runs when the current task ends.
 --
--- The key is written even if it exists. That keeps its position, and protects it from the leave() of an
--- earlier call. If the outcome is unknown, the key is left to its lease, because only the revision tells
--- whose write it is. A client's cancellation does not interrupt this function; it takes effect only if the
--- call has to wait.
+-- The key is written even if it exists. That keeps its position, and protects it from the leave()
+-- of an earlier call. If the outcome is unknown, the key is left to its lease, because only the
+-- revision tells whose write it is. A client's cancellation does not interrupt this function; it
+-- takes effect only if the call has to wait.
 local function join(request, value, req)
   local prefix = lock.prefix_of(request)
   local id = lock.lease_of(request.lease, req)
@@ -125,13 +128,15 @@ local function fail_expired()
   messages.fail(codes.UNKNOWN, "mutex: session is expired")
 end
 
--- Returns the revision at which the key was still in its place and the key's version, or raises an error.
+-- Returns the revision at which the key was still in its place and the key's version, or raises an
+-- error.
 local function check_place(place, opts)
   local own = lock.find({ key = place.key, keys_only = true }, opts)
   if not own.item then
     fail_expired()
   end
-  -- The first check learns the position. A later difference means that the key was deleted and created again.
+  -- The first check learns the position. A later difference means that the key was deleted and
+  -- created again.
   place.created = place.created or own.item.created
   if own.item.created ~= place.created then
     fail_expired()
@@ -139,8 +144,9 @@ local function check_place(place, opts)
   return own.index, own.item.version
 end
 
--- Returns the revision at which a call without a predecessor has become the owner. If an abandoned call has
--- written the key since, its leave() could still remove it, so the key is written once more.
+-- Returns the revision at which a call without a predecessor has become the owner. If an abandoned
+-- call has written the key since, its leave() could still remove it, so the key is written once
+-- more.
 local function take_ownership(place, opts)
   local revision, version = check_place(place, opts)
   if version == place.written then
@@ -157,7 +163,8 @@ local function take_ownership(place, opts)
   return result.index
 end
 
--- Finds the key directly ahead of a place, as lock.find() does. check_place() must have set place.created.
+-- Finds the key directly ahead of a place, as lock.find() does. check_place() must have set
+-- place.created.
 -- A local read is sufficient, because no key can join ahead of a key that the node has applied.
 local function find_predecessor(place)
   return lock.find({
@@ -184,8 +191,8 @@ local function wait_for_change(key, from)
   until change or err.code ~= "timeout"
 end
 
--- Waits until no key is ahead, and returns the result of take_ownership(). Each waiter watches only its
--- predecessor, so a release wakes one of them.
+-- Waits until no key is ahead, and returns the result of take_ownership(). Each waiter watches only
+-- its predecessor, so a release wakes one of them.
 local function wait_for_ownership(place, req)
   local _ <close> = capacity.claim(req.user, capacity.watch_units(place))
   local found = lock.retry(find_predecessor, place)
@@ -196,8 +203,8 @@ local function wait_for_ownership(place, req)
   return lock.retry(take_ownership, place) -- The lease may have ended in the meantime.
 end
 
---- Joins a queue. Returns respond(place, header) if the caller is the owner, and otherwise a function that
---- waits until it is and then returns that response.
+--- Joins a queue. Returns respond(place, header) if the caller is the owner, and otherwise a
+--- function that waits until it is and then returns that response.
 ---@param request { name: string?, lease: integer? }
 function lock.acquire(request, value, req, respond)
   local place = join(request, value, req)
@@ -212,10 +219,11 @@ function lock.acquire(request, value, req, respond)
       return finish(wait_for_ownership(place, req))
     end
   end
-  return finish(take_ownership(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
+  -- The key may have been deleted with its predecessor.
+  return finish(take_ownership(place, LOCAL_READ))
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 local function lock_response(place, header)
   return { header = header, key = place.key }

@@ -1,5 +1,6 @@
--- Error values and response builders shared by the etcd handlers. A handler fails by raising a *gRPC error*,
--- a table { grpc_code, message }, which the protocol sends to the client. Any other error is a bug.
+-- Error values and response builders shared by the etcd handlers. A handler fails by raising a
+-- *gRPC error*, a table { grpc_code, message }, which the protocol sends to the client. Any other
+-- error is a bug.
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
@@ -7,7 +8,7 @@ local protobuf = require "moonkeeper.protobuf"
 
 local messages = {}
 
--- ---- errors --------------------------------------------------------------------------------------
+-- ---- errors -------------------------------------------------------------------------------------
 
 -- When etcd clients receive this error, they authenticate and retry the request.
 messages.NO_USER =
@@ -30,9 +31,10 @@ function messages.try(fn, ...)
   return nil, result
 end
 
--- The gRPC code and message for each error code in src/base/err.h. Without a message, ours is used. Every
--- condition that a retry or another member can resolve is UNAVAILABLE. The Go client derives the code from
--- the messages of etcd, so an entry must not combine such a message with another code than etcd does.
+-- The gRPC code and message for each error code in src/base/err.h. Without a message, ours is used.
+-- Every condition that a retry or another member can resolve is UNAVAILABLE. The Go client derives
+-- the code from the messages of etcd, so an entry must not combine such a message with another code
+-- than etcd does.
 local ERRORS_BY_CODE = {
   not_leader = { codes.UNAVAILABLE, "etcdserver: no leader" },
   timeout = { codes.UNAVAILABLE, "etcdserver: request timed out" },
@@ -94,8 +96,8 @@ function messages.check(result, err)
   return result
 end
 
--- Calls "propose" or "query" on the kv state machine. A stored value that is a table stays encoded, because
--- its writer controls how expensive it is to decode; see messages.record.
+-- Calls "propose" or "query" on the kv state machine. A stored value that is a table stays encoded,
+-- because its writer controls how expensive it is to decode; see messages.record.
 function messages.request(method, name, args, opts)
   return core.request_records(method, "kv", name, args, opts or {})
 end
@@ -110,8 +112,8 @@ end
 
 local BAD_TOKEN_ERRORS = { denied = true, invalid = true, too_large = true }
 
--- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
--- verify the token.
+-- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the
+-- node cannot verify the token.
 function messages.user_of(token)
   local name, err = mk.unstable.http.user_of(token)
   if err and not BAD_TOKEN_ERRORS[err.code] then
@@ -164,10 +166,11 @@ function messages.release_texts()
   texts_by_task[task] = nil
 end
 
--- Converts any MessagePack value to JSON, approximating what JSON cannot represent. The text can be six times
--- as large as the value, so it is returned in a buffer outside the Lua heap, which can be encoded once.
--- The caller must hold capacity.claim_heap(), because this function yields after each time slice. The buffer
--- is charged to the client until it is encoded or the claim ends.
+-- Converts any MessagePack value to JSON, approximating what JSON cannot represent. The text can be
+-- six times as large as the value, so it is returned in a buffer outside the Lua heap, which can be
+-- encoded once.
+-- The caller must hold capacity.claim_heap(), because this function yields after each time slice.
+-- The buffer is charged to the client until it is encoded or the claim ends.
 local function to_json(encoded)
   local task = core.current()
   local step, buffer = core.json.converter(encoded)
@@ -184,9 +187,9 @@ local function to_json(encoded)
   return text
 end
 
--- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. A table value has the form
--- { bytes }: a list whose only element is the MessagePack encoding of the stored table. `key` is needed only
--- if the record lacks its key.
+-- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. A table value has
+-- the form { bytes }: a list whose only element is the MessagePack encoding of the stored table.
+-- `key` is needed only if the record lacks its key.
 function messages.record(item, key)
   local value = item.value
   if type(value) == "table" then
@@ -224,8 +227,8 @@ function messages.records(req, type_name, field)
   return list
 end
 
--- Maps each KeyValue field to the corresponding field of a kv record. The map results from converting a
--- record in which each field has its own name as its value.
+-- Maps each KeyValue field to the corresponding field of a kv record. The map results from
+-- converting a record in which each field has its own name as its value.
 local RECORD_KEYS = messages.record {
   key = "key",
   value = "value",
@@ -235,11 +238,12 @@ local RECORD_KEYS = messages.record {
   lease = "lease",
 }
 
--- Appends a page of kv records to a list of KeyValues. The page is *packed*, that is, still encoded as the
--- node has sent it. Non-string values become JSON.
+-- Appends a page of kv records to a list of KeyValues. The page is *packed*, that is, still encoded
+-- as the node has sent it. Non-string values become JSON.
 function messages.add_records(list, items)
   local done, err = list:add_packed(items, RECORD_KEYS)
-  if not done and err.code == "invalid" then -- The page has a non-string value, and nothing was added.
+  -- The page has a non-string value, and nothing was added.
+  if not done and err.code == "invalid" then
     local records = messages.check(core.decode_records(items))
     for i, item in ipairs(records) do
       records[i] = messages.record(item)
@@ -253,7 +257,8 @@ end
 local JSON_RECORD_BYTES = 110
 local PROTOBUF_RECORD_BYTES = 16
 
--- Estimates the encoded size of a range from its `records` and `bytes`. The estimate is slightly high.
+-- Estimates the encoded size of a range from its `records` and `bytes`. The estimate is slightly
+-- high.
 function messages.estimate_bytes(req, size)
   if req.format == "json" then
     return size.bytes * 4 // 3 + size.records * JSON_RECORD_BYTES -- Base64 adds a third.

@@ -1,15 +1,16 @@
 -- Executes an etcd transaction as one kv transaction plus cursors.
 --
--- Comparisons, writes and reads of single keys run in the state machine. A range read can be too large for
--- the state machine or can require the node's history, so it uses a prepared cursor instead. The cursor is
--- read after the commit and sees only the writes that precede the range read in the transaction. If a range
--- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
--- operation, so the transaction has no effect if it takes that branch.
+-- Comparisons, writes and reads of single keys run in the state machine. A range read can be too
+-- large for the state machine or can require the node's history, so it uses a prepared cursor
+-- instead. The cursor is read after the commit and sees only the writes that precede the range read
+-- in the transaction. If a range cannot be read, this is detected when its cursor is prepared. The
+-- read is then replaced with an "abort" operation, so the transaction has no effect if it takes
+-- that branch.
 --
 -- moonkeeper.util.cursor describes prepared cursors.
 --
--- try_execute() has three steps: convert the request, run the kv transaction, and build the response.
--- `request` is always a decoded etcd message, and `req` the HTTP call that carries it.
+-- try_execute() has three steps: convert the request, run the kv transaction, and build the
+-- response. `request` is always a decoded etcd message, and `req` the HTTP call that carries it.
 local codes = require "etcd.codes"
 local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
@@ -20,8 +21,8 @@ local plan = {}
 
 plan.DELETE_MAX = 1000 -- maximum number of keys that one kv operation can delete
 
--- The rest of the maximum response size is reserved for the results of the state machine, and for keys that
--- other clients write between the preparation and the commit.
+-- The rest of the maximum response size is reserved for the results of the state machine, and for
+-- keys that other clients write between the preparation and the commit.
 local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
 
 -- Values of Plan.is_inline.
@@ -59,7 +60,7 @@ function Plan:__close()
   end
 end
 
--- ---- cursors -------------------------------------------------------------------------------------
+-- ---- cursors ------------------------------------------------------------------------------------
 
 -- Returns true if a key is within the bounds that range.bounds() has added to `args`.
 local function is_in_range(key, args)
@@ -69,7 +70,8 @@ local function is_in_range(key, args)
   return key == args.key
 end
 
--- Estimates the encoded size of a prepared range, including the keys that the transaction adds to it.
+-- Estimates the encoded size of a prepared range, including the keys that the transaction adds to
+-- it.
 ---@param self etcd.Plan
 local function estimate_bytes(self, args, page)
   local size = { records = page.records, bytes = page.bytes }
@@ -107,7 +109,8 @@ local function prepare_read(self, request, args, type_name, field)
   self.bytes = self.bytes + bytes
 end
 
--- Copies the records from a prepared cursor into the read's result list. Returns the list and the last page.
+-- Copies the records from a prepared cursor into the read's result list. Returns the list and the
+-- last page.
 ---@param self etcd.Plan
 local function finish_read(self, read)
   if read.revision then -- A read of the history sees none of the transaction's changes.
@@ -119,9 +122,9 @@ local function finish_read(self, read)
   return read.list, read.cursor.page
 end
 
--- ---- operations ----------------------------------------------------------------------------------
--- For each kind of request, the function in `convert` returns a kv operation or nil. The function in
--- `respond` builds the response, calling next_result to obtain the result of that operation.
+-- ---- operations ---------------------------------------------------------------------------------
+-- For each kind of request, the function in `convert` returns a kv operation or nil. The function
+-- in `respond` builds the response, calling next_result to obtain the result of that operation.
 
 local convert = {}
 local respond = {}
@@ -210,7 +213,7 @@ function respond.delete_range(self, request, next_result)
   return { deleted = deleted, prev_kvs = prev_kvs }
 end
 
--- ---- transactions --------------------------------------------------------------------------------
+-- ---- transactions -------------------------------------------------------------------------------
 
 -- Returns the operation type of a RequestOp and the request that it contains.
 function plan.unwrap(op)
@@ -241,8 +244,8 @@ local function convert_comparison(item)
   return range.bounds(item, { op = RELATIONS[item.result or 0], [field.kv] = operand })
 end
 
--- Returns an "abort" operation in place of a range that cannot be read, so that the error counts only if its
--- branch runs. Raises any other error.
+-- Returns an "abort" operation in place of a range that cannot be read, so that the error counts
+-- only if its branch runs. Raises any other error.
 ---@param self etcd.Plan
 local function convert_error(self, err)
   local is_range_error = err.grpc_code == codes.OUT_OF_RANGE
@@ -310,7 +313,8 @@ function respond.txn(self, request, next_result)
   return { succeeded = result.succeeded, responses = responses }
 end
 
--- Returns the TxnResponse for the result of the kv transaction. Notes the index of a write in the HTTP call.
+-- Returns the TxnResponse for the result of the kv transaction. Notes the index of a write in the
+-- HTTP call.
 ---@param self etcd.Plan
 local function build_response(self, request, result)
   if self.has_writes then
@@ -324,8 +328,8 @@ local function build_response(self, request, result)
   return response
 end
 
--- Returns the response, or nil and the error of the kv transaction. Raises all other errors, including the
--- error of an "abort" operation.
+-- Returns the response, or nil and the error of the kv transaction. Raises all other errors,
+-- including the error of an "abort" operation.
 local function try_execute(request, req, is_inline)
   local self <close> = setmetatable({
     req = req,
@@ -358,9 +362,9 @@ local function exceeds_machine_limits(err)
   return err.reason == "invalid_result" or err.reason == "instruction_limit"
 end
 
--- Executes a valid TxnRequest and returns its response. If the results of its single-key operations exceed
--- the limits of the state machine, the transaction has no effect and is retried with cursors to read those
--- keys.
+-- Executes a valid TxnRequest and returns its response. If the results of its single-key operations
+-- exceed the limits of the state machine, the transaction has no effect and is retried with cursors
+-- to read those keys.
 function plan.execute(request, req)
   local response, err = try_execute(request, req, KEYS_INLINE)
   if err and exceeds_machine_limits(err) then

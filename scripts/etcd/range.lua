@@ -1,12 +1,14 @@
--- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The resulting
--- pages are passed to the codec without being decoded, so no Lua code runs for string values.
+-- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The
+-- resulting pages are passed to the codec without being decoded, so no Lua code runs for string
+-- values.
 local codes = require "etcd.codes"
 local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
 
 local range = {}
 
--- The kv field for each sort target. etcd's version is `changes` in kv, and its mod_revision is `version`.
+-- The kv field for each sort target. etcd's version is `changes` in kv, and its mod_revision is
+-- `version`.
 local SORT_FIELDS = { [0] = "key", "changes", "created", "version", "value" }
 local DESCEND = 2
 local LOCAL_READ = { read = "local" }
@@ -29,7 +31,8 @@ function range.is_single(request)
   return (request.range_end or "") == ""
 end
 
--- Adds the key, or the range [key, range_end), to kv arguments. A range_end of "\0" means unbounded.
+-- Adds the key, or the range [key, range_end), to kv arguments. A range_end of "\0" means
+-- unbounded.
 function range.bounds(request, args)
   if range.is_single(request) then
     args.key = request.key
@@ -40,7 +43,7 @@ function range.bounds(request, args)
   return args
 end
 
--- ---- single keys ---------------------------------------------------------------------------------
+-- ---- single keys --------------------------------------------------------------------------------
 
 -- Returns true if the kv operation "get" can answer the request.
 function range.is_get(request)
@@ -66,7 +69,7 @@ function range.get_response(request, found)
   return { count = 1, kvs = { messages.record(found, request.key) } }
 end
 
--- ---- ranges --------------------------------------------------------------------------------------
+-- ---- ranges -------------------------------------------------------------------------------------
 
 local function positive(number)
   if number and number > 0 then
@@ -123,11 +126,11 @@ function range.handle(request, req)
   local records <close> = messages.check(cursor.open(range.arguments(request), opts))
   local first = records.page
   local kvs = messages.records(req, "RangeResponse", "kvs")
-  -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory before any of
-  -- them is complete.
+  -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory
+  -- before any of them is complete.
   if first.cursor then -- There are more pages.
-    -- The estimate is slightly high, so it is capped: only the size of the data itself proves that the
-    -- response is too large.
+    -- The estimate is slightly high, so it is capped: only the size of the data itself proves that
+    -- the response is too large.
     local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
     messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))
   end
@@ -135,7 +138,7 @@ function range.handle(request, req)
   return { header = messages.header(first.index), kvs = kvs, count = first.count, more = first.more }
 end
 
--- ---- compaction ----------------------------------------------------------------------------------
+-- ---- compaction ---------------------------------------------------------------------------------
 
 function range.compact(request)
   local result = messages.propose("compact", { revision = request.revision or 0 })

@@ -1,6 +1,6 @@
--- Creates empty revisions, at which the client of a canceled watch can resume if the history lacks even the
--- latest revision. A read-only user cannot append to the log, so a task with the script's own permissions
--- does that. Concurrent callers share one log entry.
+-- Creates empty revisions, at which the client of a canceled watch can resume if the history lacks
+-- even the latest revision. A read-only user cannot append to the log, so a task with the script's
+-- own permissions does that. Concurrent callers share one log entry.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 

@@ -1,16 +1,18 @@
 -- Request handling shared by gRPC and the JSON gateway.
 --
--- A unary call has one request and one response, and a stream has any number of both. A response that waits
--- for a slow client stays outside the Lua heap, which all users share.
+-- A unary call has one request and one response, and a stream has any number of both. A response
+-- that waits for a slow client stays outside the Lua heap, which all users share.
 --
--- The protocol supplies three functions. decode(type_name, body) returns a request. frame(size) returns the
--- texts that precede and follow an encoded message. send(chunk) writes to the client.
+-- The protocol supplies three functions. decode(type_name, body) returns a request. frame(size)
+-- returns the texts that precede and follow an encoded message. send(chunk) writes to the client.
 --
--- A `method` has either a handler `unary` or a handler `stream`. A unary call takes one of two paths:
+-- A `method` has either a handler `unary` or a handler `stream`. A unary call takes one of two
+-- paths:
 --
 --   immediate   The handler returns the response, which begin_call() encodes.
---   waiting     The handler returns a function that waits, for example for a lock, and returns the response.
---               That function runs as a stream with one response, so that the limits of streams apply to it.
+--   waiting     The handler returns a function that waits, for example for a lock, and returns the
+--               response. That function runs as a stream with one response, so that the limits of
+--               streams apply to it.
 --
 -- A handler fails by raising a gRPC error; see etcd.messages.
 local capacity = require "etcd.capacity"
@@ -36,7 +38,8 @@ local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
 local NO_REQUESTS <const> = nil -- in place of Stream.receive
 
---- Begins a call in its handler's task. Raises an error if it must be rejected before its request is parsed.
+--- Begins a call in its handler's task. Raises an error if it must be rejected before its request
+--- is parsed.
 function transport.admit(method, req)
   req.task = core.current()
   req.query = nil -- No method has parameters, and a stream would retain them.
@@ -46,16 +49,16 @@ function transport.admit(method, req)
   if not req.requires_leader or mk.raft.status().leader_id then
     return
   end
-  -- The Go client abandons a watch permanently after "no leader", which must not happen at a restart. A
-  -- stream therefore gets another message until the node has lost a leader that it had.
+  -- The Go client abandons a watch permanently after "no leader", which must not happen at a
+  -- restart. A stream therefore gets another message until the node has lost a leader that it had.
   if method.unary or leader_monitor.has_lost_leader() then
     messages.raise { code = "not_leader" }
   end
   messages.fail(codes.UNAVAILABLE, "cannot open the stream yet: the cluster is electing a leader")
 end
 
--- Waits until the client can take more data, by sending an empty chunk. A task that blocked with a real chunk
--- would keep it in the Lua heap, which all users share and no user's budget covers.
+-- Waits until the client can take more data, by sending an empty chunk. A task that blocked with a
+-- real chunk would keep it in the Lua heap, which all users share and no user's budget covers.
 local function await_window(send)
   return send ""
 end
@@ -68,17 +71,18 @@ local function send_next_chunk(send, spool, prefix, suffix)
   return send(chunk)
 end
 
--- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a cancellation is
--- not reported as a failure of the app.
+-- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a
+-- cancellation is not reported as a failure of the app.
 local function abort(req, reason)
   req.task:cancel(reason)
   mk.task.event():wait() -- Nothing sets this event, so only the cancellation ends the wait.
 end
 
---- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
---- in chunks. In that case, req.response_bytes is set to its size.
+--- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends
+--- it in chunks. In that case, req.response_bytes is set to its size.
 function transport.encode(req, type_name, response, frame)
-  -- The result is a string or a spool. #spool is the number of unread bytes, and read() removes one chunk.
+  -- The result is a string or a spool. #spool is the number of unread bytes, and read() removes one
+  -- chunk.
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
   if type(encoded) == "string" then
@@ -101,7 +105,7 @@ function transport.encode(req, type_name, response, frame)
   end
 end
 
--- ---- unary calls ----------------------------------------------------------------------------------
+-- ---- unary calls --------------------------------------------------------------------------------
 
 -- Frees the buffers in req.lists.
 local Lists = {
@@ -112,8 +116,8 @@ local Lists = {
   end,
 }
 
--- Returns the encoded response. A handler that has to wait returns a function instead of a response; the
--- result is then a streaming etcd.Method that calls this function.
+-- Returns the encoded response. A handler that has to wait returns a function instead of a
+-- response; the result is then a streaming etcd.Method that calls this function.
 local function run_unary(method, req, request, frame)
   local response = method.unary(request, req)
   if type(response) == "function" then
@@ -130,8 +134,8 @@ local function run_unary(method, req, request, frame)
   return transport.encode(req, method.output, response, frame)
 end
 
--- Returns the encoded response or, if the handler has to wait, nil and a streaming method that completes the
--- call.
+-- Returns the encoded response or, if the handler has to wait, nil and a streaming method that
+-- completes the call.
 local function begin_call(method, req, decode, frame)
   local _ <close> = capacity.claim_heap()
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
@@ -153,14 +157,15 @@ local function begin_call(method, req, decode, frame)
   if err then
     error(err, 0)
   end
-  local is_waiting_method = type(result) == "table" -- An encoded response is a string or a function.
+  -- An encoded response is a string or a function.
+  local is_waiting_method = type(result) == "table"
   if is_waiting_method then
     return nil, result
   end
   return result
 end
 
--- ---- streams -------------------------------------------------------------------------------------
+-- ---- streams ------------------------------------------------------------------------------------
 
 --- A streaming call. It ends when all of its tasks have returned or one has raised a gRPC error.
 ---@class etcd.Stream
@@ -196,8 +201,8 @@ function Stream:await_window()
   await_window(self.send_chunk)
 end
 
---- Sends a small response, given as two encoded parts, if that requires no wait. Returns whether it did. The
---- lock must be either free or held by the caller.
+--- Sends a small response, given as two encoded parts, if that requires no wait. Returns whether it
+--- did. The lock must be either free or held by the caller.
 function Stream:offer(first, second)
   local prefix, suffix = self.frame(#first + #second)
   return core.http_offer(self.id, prefix, first, second, suffix)
@@ -223,8 +228,8 @@ local function build_encoded(stream, build, ...)
   return response and transport.encode(stream.req, stream.output, response, stream.frame)
 end
 
---- Sends the result of build(...), unless it is nil. The function runs under a heap claim, and only when the
---- client can take more data.
+--- Sends the result of build(...), unless it is nil. The function runs under a heap claim, and only
+--- when the client can take more data.
 function Stream:send_lazily(build, ...)
   local _ <close> = self:lock()
   await_window(self.send_chunk)
@@ -268,8 +273,8 @@ local function run_handler(method, stream)
   if method.open then
     method.open(stream)
   end
-  -- etcd.leader_monitor ends a stream by canceling the task of this scope. This task survives, and can
-  -- report the reason to the client.
+  -- etcd.leader_monitor ends a stream by canceling the task of this scope. This task survives, and
+  -- can report the reason to the client.
   local ok, err = pcall(mk.task.scope, run_scope, method, stream)
   if stream.has_lost_leader then
     messages.raise { code = "not_leader" }
@@ -303,8 +308,8 @@ function transport.run_stream(method, req, receive, send, frame)
   return err
 end
 
---- Runs a streaming method to its end and returns all of its output, so that an error, which is raised, can
---- still determine the status of the call.
+--- Runs a streaming method to its end and returns all of its output, so that an error, which is
+--- raised, can still determine the status of the call.
 function transport.collect_stream(method, req, receive, frame)
   local chunks = {}
   local function collect(chunk)
@@ -317,8 +322,9 @@ function transport.collect_stream(method, req, receive, frame)
   return table.concat(chunks)
 end
 
---- Runs a unary method and returns its response as transport.encode does. A handler sets req.committed_at
---- after it commits a write, so that a later failure is not mistaken for a rejection.
+--- Runs a unary method and returns its response as transport.encode does. A handler sets
+--- req.committed_at after it commits a write, so that a later failure is not mistaken for a
+--- rejection.
 function transport.call(method, req, decode, frame)
   local encoded, waiting_method = begin_call(method, req, decode, frame)
   if encoded then

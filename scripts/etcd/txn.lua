@@ -1,6 +1,6 @@
--- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands. A request is validated completely before it
--- changes any key. etcd.plan executes the transactions. `request` is the decoded message, and `req` is the
--- etcd.Call that carries it.
+-- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands. A request is validated completely
+-- before it changes any key. etcd.plan executes the transactions. `request` is the decoded message,
+-- and `req` is the etcd.Call that carries it.
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.util.cursor"
@@ -12,7 +12,8 @@ local txn = {}
 
 local OPERATIONS_MAX = 128
 local ITEMS_MAX = 512 -- operations and comparisons in all branches; bounds the cost of validation
-local DEPTH_MAX = 10 -- maximum transaction nesting depth that kv arguments and results can represent
+-- maximum transaction nesting depth that kv arguments and results can represent
+local DEPTH_MAX = 10
 local TOP_DEPTH <const> = 1
 
 -- ---- request validation -------------------------------------------------------------------------
@@ -26,8 +27,8 @@ local function check_put(request)
   end
 end
 
--- `ops_left` limits the length of each list, and a nested transaction gets what its parent has left over.
--- `seen.items` counts the operations and comparisons of the whole request.
+-- `ops_left` limits the length of each list, and a nested transaction gets what its parent has left
+-- over. `seen.items` counts the operations and comparisons of the whole request.
 local function check_txn(request, ops_left, depth, seen)
   if depth > DEPTH_MAX then
     messages.fail(codes.INVALID_ARGUMENT, "cannot run the transaction: it is nested too deeply")
@@ -115,7 +116,7 @@ local function check_duplicates(ops)
   return puts, deletes
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 function txn.put(request)
   check_put(request)
@@ -133,16 +134,17 @@ local function delete_key(request)
   }
 end
 
--- Opens a cursor for the records that a deletion will remove. It knows their size at once, but reads them
--- only when advance(revision) is called after the deletion, with the revision that precedes it.
+-- Opens a cursor for the records that a deletion will remove. It knows their size at once, but
+-- reads them only when advance(revision) is called after the deletion, with the revision that
+-- precedes it.
 local function prepare_previous(request, limit)
   return messages.check(
     cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit }))
   )
 end
 
--- Returns a list with space reserved for all records in the range. Reserving the space first ensures that no
--- keys are deleted if the records do not fit.
+-- Returns a list with space reserved for all records in the range. Reserving the space first
+-- ensures that no keys are deleted if the records do not fit.
 local function reserve_previous(request, req)
   local all <close> = prepare_previous(request)
   local prev_kvs = messages.records(req, "DeleteRangeResponse", "prev_kvs")
@@ -150,8 +152,8 @@ local function reserve_previous(request, req)
   return prev_kvs
 end
 
--- Deletes one batch of keys from the start of a range. If prev_kvs is given, the deleted records are appended
--- to it.
+-- Deletes one batch of keys from the start of a range. If prev_kvs is given, the deleted records
+-- are appended to it.
 local function delete_batch(request, req, prev_kvs)
   local previous <close> = prev_kvs and prepare_previous(request, plan.DELETE_MAX)
   local result =
@@ -164,8 +166,8 @@ local function delete_batch(request, req, prev_kvs)
   return result
 end
 
--- Handles DeleteRange. A range with more than plan.DELETE_MAX keys takes several commands, so its deletion
--- is not atomic.
+-- Handles DeleteRange. A range with more than plan.DELETE_MAX keys takes several commands, so its
+-- deletion is not atomic.
 function txn.delete(request, req)
   range.check_key(request)
   if range.is_single(request) then

@@ -1,23 +1,29 @@
 -- The etcd Watch API. Multiple watches can share one stream.
 --
--- A *session* is the state of one stream, and a *watcher* is the state of one watch. A watcher reads
--- *changes* from its *feed*, an mk.kv.watch, and sends them as etcd *events*, in the order of their revisions
--- and without omitting any. The feed yields a *gap* in place of changes that have left the node's history.
+-- A *session* is the state of one stream, and a *watcher* is the state of one watch. A watcher
+-- reads *changes* from its *feed*, an mk.kv.watch, and sends them as etcd *events*, in the order of
+-- their revisions and without omitting any. The feed yields a *gap* in place of changes that have
+-- left the node's history.
 --
--- The stream's main task handles the requests in order, and another task reports progress. The events of a
--- revision take one of three paths. The first handles every case, and the others are only shortcuts:
+-- The stream's main task handles the requests in order, and another task reports progress. The
+-- events of a revision take one of three paths. The first handles every case, and the others are
+-- only shortcuts:
 --
 --   Path     Sender                Used when
 --   normal   the watcher's task    No shortcut applies.
---   direct   the dispatcher        The watcher is idle, the revision is small, and the stream is writable.
---   relay    one task per stream   The same, but the stream is locked or full, and has had many watches.
+--   direct   the dispatcher        The watcher is idle, the revision is small, and the stream is
+--                                  writable.
+--   relay    one task per stream   The same, but the stream is locked or full, and has had many
+--                                  watches.
 --
--- The *dispatcher* is the task of mk.kv.watch that distributes new changes to all feeds of the app. A watcher
--- is *idle* while its task waits on an empty feed, so a shortcut cannot overtake an earlier event.
+-- The *dispatcher* is the task of mk.kv.watch that distributes new changes to all feeds of the app.
+-- A watcher is *idle* while its task waits on an empty feed, so a shortcut cannot overtake an
+-- earlier event.
 --
--- Each path records what it has sent in watcher.next_revision, watcher.is_quiet and session.revision, from
--- which the progress reports are computed. A task holds the stream's lock while it sends. The dispatcher
--- needs no lock, because it writes only to an unlocked stream, and does not yield while it does so.
+-- Each path records what it has sent in watcher.next_revision, watcher.is_quiet and
+-- session.revision, from which the progress reports are computed. A task holds the stream's lock
+-- while it sends. The dispatcher needs no lock, because it writes only to an unlocked stream, and
+-- does not yield while it does so.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
@@ -30,7 +36,8 @@ local watch_events = require "etcd.watch_events"
 
 local watch = {}
 
-local REVISIONS_PER_SLICE = 64 -- revisions that a watch sends before yielding to other watches on its stream
+-- revisions that a watch sends before yielding to other watches on its stream
+local REVISIONS_PER_SLICE = 64
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
 local RELAY_WATCHES_MIN = 16 -- number of watches at which a stream gets a relay task
@@ -72,16 +79,16 @@ local function is_open(session, watcher)
   return session.watchers[watcher.id] == watcher
 end
 
--- Records that there are no unsent events before a revision. Otherwise, an idle watch could try to resume
--- from a revision that is no longer in the history.
+-- Records that there are no unsent events before a revision. Otherwise, an idle watch could try to
+-- resume from a revision that is no longer in the history.
 local function skip_to(watcher, revision)
   watcher.next_revision = math.max(watcher.next_revision, revision or 0)
 end
 
--- ---- the normal path ------------------------------------------------------------------------------
--- `events` is a buffer of encoded events outside the Lua heap. #events is its size in bytes, and writing it
--- to the stream empties it. If the client allows it, a large revision is split into several responses, of
--- which all but the last are marked as *fragments*.
+-- ---- the normal path ----------------------------------------------------------------------------
+-- `events` is a buffer of encoded events outside the Lua heap. #events is its size in bytes, and
+-- writing it to the stream empties it. If the client allows it, a large revision is split into
+-- several responses, of which all but the last are marked as *fragments*.
 
 -- Takes the next change from the feed, and appends it to `events` if it matches the watch.
 ---@return integer? revision nil after an error or a gap. A gap sets watcher.has_gap.
@@ -116,8 +123,9 @@ local function write_events(session, watcher, events, revision, is_fragment)
   }
 end
 
--- Adds the events of the next revision, all of which become available at the same time. If the revision
--- must be fragmented, sends all of its fragments, including the last, and leaves `events` empty.
+-- Adds the events of the next revision, all of which become available at the same time. If the
+-- revision must be fragmented, sends all of its fragments, including the last, and leaves `events`
+-- empty.
 ---@return integer? revision nil after an error or a gap.
 ---@return table? err
 local function add_revision(session, watcher, events)
@@ -150,8 +158,8 @@ local function flush(session, watcher, events, revision)
   skip_to(watcher, revision + 1)
 end
 
--- As in etcd, revisions that precede the creation of the watch can share a message. JSON messages are kept
--- small instead, because some clients parse each HTTP chunk separately.
+-- As in etcd, revisions that precede the creation of the watch can share a message. JSON messages
+-- are kept small instead, because some clients parse each HTTP chunk separately.
 local function can_batch(session, watcher, events, revision)
   return session.stream.req.format ~= "json"
     and revision < watcher.created_revision
@@ -162,14 +170,17 @@ end
 --
 --   "more"          The slice is full, and the feed may have further changes.
 --   "drained"       The feed is empty, and all of its events have been sent.
---   "interrupted"   The feed has a gap, or has run empty within a revision. It cannot be used anymore.
+--   "interrupted"   The feed has a gap, or has run empty within a revision. It cannot be used
+--                   anymore.
 --   "failed"        The feed has failed. The second result is the error.
 --
--- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
+-- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of
+-- them.
 --
--- A feed that is catching up fetches old changes in batches, and has_batch() is true until one is consumed.
--- The lock is not released within such a batch. Otherwise, the batches of the waiting watches could
--- use up the user's memory, and the holder of the lock would wait for memory that only they can release.
+-- A feed that is catching up fetches old changes in batches, and has_batch() is true until one is
+-- consumed. The lock is not released within such a batch. Otherwise, the batches of the waiting
+-- watches could use up the user's memory, and the holder of the lock would wait for memory that
+-- only they can release.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
@@ -201,14 +212,16 @@ local function send_available(session, watcher)
   return "more"
 end
 
--- ---- the direct path ------------------------------------------------------------------------------
--- When a key has thousands of watchers, waking each task and encoding each response would dominate the delay.
--- If a watch has exactly one small revision to send, the dispatcher therefore writes a *shared response*
--- to its stream. That response is encoded once for all watches, and each appends only its own ID.
+-- ---- the direct path ----------------------------------------------------------------------------
+-- When a key has thousands of watchers, waking each task and encoding each response would dominate
+-- the delay. If a watch has exactly one small revision to send, the dispatcher therefore writes a
+-- *shared response* to its stream. That response is encoded once for all watches, and each appends
+-- only its own ID.
 
 -- Tries to send one revision as a shared response. Never yields. Returns the outcome:
 --
---   "sent"      The revision is done: its response was written, or the watch wants none of its changes.
+--   "sent"      The revision is done: its response was written, or the watch wants none of its
+--               changes.
 --   "blocked"   The stream is full until the client reads.
 --   nil         The revision must take the normal path.
 local function send_shared(session, watcher, source)
@@ -216,7 +229,8 @@ local function send_shared(session, watcher, source)
   if not changes then
     return nil
   end
-  -- The response contains all changes of the revision, so the watch must want either all or none of them.
+  -- The response contains all changes of the revision, so the watch must want either all or none of
+  -- them.
   local revision = changes[1].index
   local is_wanted = watch_events.matches(watcher, changes[1])
   for i = 2, #changes do
@@ -239,7 +253,8 @@ local function send_shared(session, watcher, source)
   return "sent"
 end
 
--- The dispatcher offers a revision to an idle watch by calling this function. The result selects the path:
+-- The dispatcher offers a revision to an idle watch by calling this function. The result selects
+-- the path:
 --
 --   "sent"   Direct. The dispatcher does not add the changes to the feed.
 --   "held"   Relay. It adds them to the feed, but does not wake the watcher's task.
@@ -262,11 +277,11 @@ local function deliver(feed, source)
   return "held"
 end
 
--- ---- the relay path -------------------------------------------------------------------------------
+-- ---- the relay path -----------------------------------------------------------------------------
 
--- Sends the revisions for which deliver() has returned "held". peek_held() returns the source of such a
--- revision, or nil if something has happened to the feed since. skip_held() removes it from the feed, whereas
--- wake() leaves it to the normal path.
+-- Sends the revisions for which deliver() has returned "held". peek_held() returns the source of
+-- such a revision, or nil if something has happened to the feed since. skip_held() removes it from
+-- the feed, whereas wake() leaves it to the normal path.
 local function relay_waiting(session)
   local _ <close> = session.stream:lock()
   local watchers = session.relay.watchers
@@ -286,7 +301,8 @@ local function relay_waiting(session)
   end
 end
 
--- One change can fill the flow-control window of a stream with many watches. This task sends the rest.
+-- One change can fill the flow-control window of a stream with many watches. This task sends the
+-- rest.
 local function run_relay(session)
   local relay = session.relay
   local function is_finished()
@@ -300,10 +316,10 @@ local function run_relay(session)
   end
 end
 
--- ---- watch tasks ---------------------------------------------------------------------------------
+-- ---- watch tasks --------------------------------------------------------------------------------
 
--- Ends a watch unless it has already ended, and tells the client. `response` has the fields that give the
--- reason.
+-- Ends a watch unless it has already ended, and tells the client. `response` has the fields that
+-- give the reason.
 local function close_watcher(session, watcher, response)
   local _ <close> = session.stream:lock()
   if not is_open(session, watcher) then
@@ -322,7 +338,8 @@ local function close_watcher(session, watcher, response)
   session.stream:write(response)
 end
 
--- Sends events until the watch is closed, fails or is interrupted. Returns the error if the watch failed.
+-- Sends events until the watch is closed, fails or is interrupted. Returns the error if the watch
+-- failed.
 local function send_events(session, watcher)
   local feed <close>, open_err =
     mk.kv.watch(watch_events.prefix_of(watcher.request), { from_index = watcher.next_revision })
@@ -350,8 +367,8 @@ local function send_events(session, watcher)
   end
 end
 
--- Returns a revision at which a client can both read and watch. This is the latest one, because further
--- writes would evict the oldest one before the client could use it.
+-- Returns a revision at which a client can both read and watch. This is the latest one, because
+-- further writes would evict the oldest one before the client could use it.
 local function find_resumable_revision(watcher)
   local revision = mk.raft.status().last_applied
   local prefix = watch_events.prefix_of(watcher.request)
@@ -366,7 +383,8 @@ local function find_resumable_revision(watcher)
 end
 
 -- The task of a watcher, which runs until the watch is closed. After a gap, it closes the watch as
--- compacted. A watch that is interrupted within a revision starts again at that revision, with a new feed.
+-- compacted. A watch that is interrupted within a revision starts again at that revision, with a
+-- new feed.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
   if watcher.compact_revision > 0 and watcher.next_revision < watcher.compact_revision then
@@ -382,9 +400,10 @@ local function run_watcher(session, watcher)
   end
 end
 
--- ---- progress ------------------------------------------------------------------------------------
--- A progress report is a response without events. It tells the client that it has all events up to a
--- revision. The client can request one for the whole stream, or periodic ones for a watch that is quiet.
+-- ---- progress -----------------------------------------------------------------------------------
+-- A progress report is a response without events. It tells the client that it has all events up to
+-- a revision. The client can request one for the whole stream, or periodic ones for a watch that is
+-- quiet.
 
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
@@ -395,7 +414,8 @@ local function progress_of(watcher)
   return watcher.next_revision - 1
 end
 
--- Reports the progress of the whole stream. Returns false if a watch has not reached the target revision.
+-- Reports the progress of the whole stream. Returns false if a watch has not reached the target
+-- revision.
 local function try_report_stream(session, target)
   local _ <close> = session.stream:lock()
   local revision = math.max(target, session.revision)
@@ -415,7 +435,8 @@ local function report_quiet_watchers(session)
   for id, watcher in pairs(session.watchers) do
     if watcher.request.progress_notify and watcher.is_quiet then
       local revision = progress_of(watcher)
-      -- A watch that is still catching up, or that starts at a future revision, has no progress to report.
+      -- A watch that is still catching up, or that starts at a future revision, has no progress to
+      -- report.
       if revision >= watcher.created_revision and revision <= mk.raft.status().last_applied then
         session.revision = math.max(session.revision, revision)
         session.stream:write { header = messages.header(revision), watch_id = id }
@@ -425,8 +446,8 @@ local function report_quiet_watchers(session)
   end
 end
 
--- Sends the requested and the periodic reports, until the client has closed its side of the stream and
--- neither requests nor watches are left.
+-- Sends the requested and the periodic reports, until the client has closed its side of the stream
+-- and neither requests nor watches are left.
 local function report_progress(session)
   local due_ms = mk.time.now_ms() + session.progress_interval_ms
   repeat
@@ -449,7 +470,7 @@ local function start_reporting(session)
   mk.task.spawn(report_progress, session)
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 local function replace_empty_key(request)
   if (request.key or "") == "" then
@@ -507,11 +528,13 @@ local function new_watcher(session, request)
   }
 end
 
--- Completes a new watcher, announces it to the client, and starts its task and the tasks that it needs.
+-- Completes a new watcher, announces it to the client, and starts its task and the tasks that it
+-- needs.
 local function start_watcher(session, watcher)
   local stream = session.stream
   local request = watcher.request
-  -- The lock keeps events and progress reports from preceding the response that announces the watch.
+  -- The lock keeps events and progress reports from preceding the response that announces the
+  -- watch.
   local _ <close> = stream:lock()
   session.watchers[watcher.id] = watcher
   stream:write {
@@ -533,7 +556,8 @@ local function start_watcher(session, watcher)
   end
 end
 
--- Handles a WatchCreateRequest. An invalid one is answered with a canceled watch, and the stream continues.
+-- Handles a WatchCreateRequest. An invalid one is answered with a canceled watch, and the stream
+-- continues.
 local function create(session, request)
   local watcher, err = messages.try(new_watcher, session, request)
   if err and err.grpc_code == codes.UNAVAILABLE then
@@ -565,7 +589,8 @@ local function handle_request(session, request)
   end
 end
 
---- Validates the first request of a stream, so that the JSON gateway can report an error as an HTTP status.
+--- Validates the first request of a stream, so that the JSON gateway can report an error as an HTTP
+--- status.
 function watch.check(request)
   local create_request = request.create_request
   if not create_request then

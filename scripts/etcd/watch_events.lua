@@ -1,5 +1,5 @@
--- Selects the changes that a watch wants, and encodes them as etcd events. etcd.watch sends them, and defines
--- the terms. A `request` is a WatchCreateRequest.
+-- Selects the changes that a watch wants, and encodes them as etcd events. etcd.watch sends them,
+-- and defines the terms. A `request` is a WatchCreateRequest.
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local protobuf = require "moonkeeper.protobuf"
@@ -7,15 +7,16 @@ local range = require "etcd.range"
 
 local watch_events = {}
 
-local SHARED_BYTES_MAX = 48 << 10 -- limit on the changes in a shared response, including previous values
+-- limit on the changes in a shared response, including previous values
+local SHARED_BYTES_MAX = 48 << 10
 local KEEP_VALUES_ENCODED <const> = true
 -- The filter that excludes an event type has the same numeric value as the type.
 local EVENT_TYPES = { set = 0, delete = 1 }
 
--- ---- selection ------------------------------------------------------------------------------------
+-- ---- selection ----------------------------------------------------------------------------------
 
--- Removes the list of filters, which can be long, from the request. Returns the set of the excluded event
--- types, or false if there are none.
+-- Removes the list of filters, which can be long, from the request. Returns the set of the excluded
+-- event types, or false if there are none.
 function watch_events.take_filters(request)
   local excluded = {}
   for _, filter in ipairs(request.filters or {}) do
@@ -44,7 +45,8 @@ function watch_events.prefix_of(request)
   while size < #first and first:byte(size + 1) == last:byte(size + 1) do
     size = size + 1
   end
-  -- If the end is the successor of a prefix, as "a0" is of "a/", the differing byte is part of that prefix.
+  -- If the end is the successor of a prefix, as "a0" is of "a/", the differing byte is part of that
+  -- prefix.
   local differs_in_last_byte = size < #first and size + 1 == #last
   if differs_in_last_byte and first:byte(size + 1) + 1 == last:byte(size + 1) then
     return first:sub(1, size + 1)
@@ -93,10 +95,10 @@ function watch_events.event_of(change, wants_previous)
   return { type = EVENT_TYPES[change.type], kv = kv, prev_kv = prev_kv }
 end
 
--- ---- shared responses -----------------------------------------------------------------------------
+-- ---- shared responses ---------------------------------------------------------------------------
 
--- The dispatcher passes the same list of encoded changes, the *source*, to one watch after another, so the
--- results for the latest source are cached.
+-- The dispatcher passes the same list of encoded changes, the *source*, to one watch after another,
+-- so the results for the latest source are cached.
 ---@class etcd.SharedCache
 ---@field source table?
 ---@field changes table[]? The decoded source; nil if it is unsuitable for a shared response.
@@ -144,8 +146,8 @@ function watch_events.decode_shared(source)
   return changes
 end
 
--- Returns the encoded response for the changes that decode_shared() has just returned, or false if it does
--- not fit in one chunk.
+-- Returns the encoded response for the changes that decode_shared() has just returned, or false if
+-- it does not fit in one chunk.
 function watch_events.encode_shared(session, watcher)
   if shared.responses[watcher.variant] ~= nil then
     return shared.responses[watcher.variant]
@@ -159,7 +161,8 @@ function watch_events.encode_shared(session, watcher)
     "WatchResponse",
     { header = messages.header(shared.changes[1].index), events = events }
   )
-  if type(encoded) == "userdata" then -- A large result is a buffer outside the heap, which must be freed.
+  -- A large result is a buffer outside the heap, which must be freed.
+  if type(encoded) == "userdata" then
     encoded:clear()
   end
   local fits = type(encoded) == "string"
@@ -167,9 +170,9 @@ function watch_events.encode_shared(session, watcher)
   return shared.responses[watcher.variant]
 end
 
--- Returns the value of watcher.id_field. Concatenating two protobuf messages merges their fields. Nothing
--- can be appended to a JSON response, so it can be shared only by watches with the ID 0, which may be
--- omitted.
+-- Returns the value of watcher.id_field. Concatenating two protobuf messages merges their fields.
+-- Nothing can be appended to a JSON response, so it can be shared only by watches with the ID 0,
+-- which may be omitted.
 function watch_events.encode_id(format, id)
   if id == 0 then
     return ""

@@ -3,10 +3,11 @@
 --
 -- The state in the record tells the next leader what to do:
 --
---   trying    An attempt has started. If another process wrote this, that leader is presumed to have failed
---             during the attempt, so the failure is counted and the pause applies.
+--   trying    An attempt has started. If another process wrote this, that leader is presumed to
+--             have failed during the attempt, so the failure is counted and the pause applies.
 --   waiting   The attempt has failed, and the pause applies.
---   stopped   An orderly change of the leader has interrupted the attempt, which is repeated at once.
+--   stopped   An orderly change of the leader has interrupted the attempt, which is repeated at
+--             once.
 local mk = require "moonkeeper"
 
 local RETRY_MS = 100
@@ -79,7 +80,8 @@ function Backoff:fetch()
   end
 end
 
--- Stores the record, with a pause that ends in wait_ms. Retries until that succeeds or the leadership ends.
+-- Stores the record, with a pause that ends in wait_ms. Retries until that succeeds or the
+-- leadership ends.
 function Backoff:write(state, wait_ms)
   local record = {
     state = state,
@@ -105,7 +107,8 @@ function Backoff:begin(id)
   if self.lost >= LOST_MAX then
     return false
   end
-  self:write("trying", self.pause_ms) -- The pause applies only if this leader fails during the attempt.
+  -- The pause applies only if this leader fails during the attempt.
+  self:write("trying", self.pause_ms)
   self.is_trying = true
   return true
 end
@@ -128,8 +131,8 @@ function Backoff:failed(after_ms)
   return wait_ms
 end
 
--- If a leader change interrupts a delivery attempt, marks the attempt as stopped so that it is not counted as
--- a leader failure.
+-- If a leader change interrupts a delivery attempt, marks the attempt as stopped so that it is not
+-- counted as a leader failure.
 function Backoff:close()
   if self.is_trying then
     local _ = mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0)

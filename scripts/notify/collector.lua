@@ -1,6 +1,7 @@
--- Records the events that this node observes in the replicated outbox. A hook adds an event to a local queue,
--- from which one task writes it to the outbox. Events that may keep the log from working first pass through
--- notify.direct. The leader finds all other health problems (notify.incidents).
+-- Records the events that this node observes in the replicated outbox. A hook adds an event to a
+-- local queue, from which one task writes it to the outbox. Events that may keep the log from
+-- working first pass through notify.direct. The leader finds all other health problems
+-- (notify.incidents).
 local mk = require "moonkeeper"
 local direct = require "notify.direct"
 local events = require "notify.events"
@@ -14,8 +15,8 @@ local HOOK = { name = "notify" }
 
 local collector = {}
 
--- A lagging node can observe an old event whose record the leader has already deleted. `trimmed` is the
--- watermark: the highest log index and term of the deleted events.
+-- A lagging node can observe an old event whose record the leader has already deleted. `trimmed` is
+-- the watermark: the highest log index and term of the deleted events.
 local function is_trimmed(event, trimmed)
   if event.details.index then
     return event.details.index <= trimmed.index
@@ -23,7 +24,8 @@ local function is_trimmed(event, trimmed)
   return event.term <= trimmed.term
 end
 
--- Tries once to write an event to the outbox. Returns true if it is there, or has already been deleted.
+-- Tries once to write an event to the outbox. Returns true if it is there, or has already been
+-- deleted.
 local function write(keys, event)
   local trimmed, err = mk.kv.get(keys.trimmed)
   if err then
@@ -45,9 +47,9 @@ local function ask_leader(event)
   return leader and mk.cluster.call(leader, TOPIC, event, CALL_MS)
 end
 
--- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
--- They then ask the leader, because a node with a full disk cannot write. The leader may not answer,
--- so they also try themselves with write_here(event), which returns true on success.
+-- Retries until the event is recorded. Followers wait briefly because the leader usually records it
+-- first. They then ask the leader, because a node with a full disk cannot write. The leader may not
+-- answer, so they also try themselves with write_here(event), which returns true on success.
 local function record(settings, keys, event, write_here)
   if not mk.raft.is_leader() then
     mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))
@@ -70,8 +72,8 @@ local function collect(kind, enqueue)
   end, HOOK)
 end
 
--- Records the elections that replace a failed leader. A timeout counts only on the winner, because any
--- other node may merely have been cut off during a transfer.
+-- Records the elections that replace a failed leader. A timeout counts only on the winner, because
+-- any other node may merely have been cut off during a transfer.
 local function collect_failovers(enqueue)
   local loss_reason
   mk.on("leader_lost", function(ev)
@@ -104,7 +106,8 @@ function collector.start(settings, keys, is_wanted)
     elseif kind == "quorum_lost" then
       direct.report_quorum(settings, enqueue, is_wanted.quorum_regained)
     elseif kind == "leader_elected" and settings.events == events.default_kinds then
-      collect_failovers(enqueue) -- A planned election is reported only if the settings list the event.
+      -- A planned election is reported only if the settings list the event.
+      collect_failovers(enqueue)
     elseif not is_reported_with_loss then
       collect(kind, enqueue)
     end

@@ -15,7 +15,8 @@ local function find_queue(status, app_name)
   return nil
 end
 
---- Returns { queue, id } if the problem concerns a cron job whose latest run has failed permanently.
+--- Returns { queue, id } if the problem concerns a cron job whose latest run has failed
+--- permanently.
 ---@param status table The status that lists the problem.
 function cron_runs.find_failure(problem, status)
   local app_name, job = problem.subject:match "^([^/]+)/([^/]+)$" -- APP/JOB

@@ -31,7 +31,8 @@ function dead_letters.new(settings)
   )
 end
 
--- Returns the value to store for a rejected event. Forwarded changes are left out if they are too large.
+-- Returns the value to store for a rejected event. Forwarded changes are left out if they are too
+-- large.
 local function to_record(event, reason)
   local record = {
     id = event.id,
@@ -53,7 +54,8 @@ local function to_record(event, reason)
   return record
 end
 
--- Logs at most one rejection per LOG_INTERVAL_MS, with the number of rejections that were not logged.
+-- Logs at most one rejection per LOG_INTERVAL_MS, with the number of rejections that were not
+-- logged.
 function DeadLetters:log_rejection(event, reason, key)
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS

@@ -1,5 +1,5 @@
--- Delivers the events of notify.outbox to the receiver, and records the outcome of each. A Sender does this
--- for one period of leadership. Deliveries has the state that outlasts such a period.
+-- Delivers the events of notify.outbox to the receiver, and records the outcome of each. A Sender
+-- does this for one period of leadership. Deliveries has the state that outlasts such a period.
 local mk = require "moonkeeper"
 local backoff = require "notify.backoff"
 local direct = require "notify.direct"
@@ -19,20 +19,20 @@ local RECHECK_MS = 1000 -- interval for checking the events that must wait; see 
 ---@field given_up table Counter of the undelivered events.
 ---@field process string Identifies this node process to notify.backoff. It survives a reload.
 ---@field accepted table<string, true> IDs of events that were delivered but are not yet recorded as accepted.
----  They prevent a duplicate delivery if the leader's lease lapses and resumes in the same term, and survive
----  a reload.
+---  They prevent a duplicate delivery if the leader's lease lapses and resumes in the same term,
+---  and survive a reload.
 ---@field is_saved boolean Whether a reload has taken `accepted`, so that changes do not reach the new app.
 local Deliveries = {}
 Deliveries.__index = Deliveries
 
--- Reports a health problem if an event is delayed for too long. The problem lasts until the receiver responds
--- again, even if the event is abandoned.
+-- Reports a health problem if an event is delayed for too long. The problem lasts until the
+-- receiver responds again, even if the event is abandoned.
 local function report_delay(delay_ms, reason)
   if delay_ms < WARNING_MS then
     return
   end
-  -- In a reason that release 0.6 has stored, a space and the output of the program follow the exit code. That
-  -- output can contain secrets.
+  -- In a reason that release 0.6 has stored, a space and the output of the program follow the exit
+  -- code. That output can contain secrets.
   local public_reason = reason:match "^(exit code %w+) " or reason
   mk.health.report(events.DELIVERY_PROBLEM, {
     severity = delay_ms < ERROR_MS and "warning" or "error",
@@ -41,8 +41,8 @@ local function report_delay(delay_ms, reason)
   })
 end
 
---- Delivers the events, one at a time, while this node is the leader. An `item` is an entry of the outbox:
---- its `value` is the event, and `since_ms` is the time from which its delay counts.
+--- Delivers the events, one at a time, while this node is the leader. An `item` is an entry of the
+--- outbox: its `value` is the event, and `since_ms` is the time from which its delay counts.
 ---@class notify.Sender
 ---@field deliveries notify.Deliveries
 ---@field lead mk.Holder
@@ -122,12 +122,13 @@ local function defer_waiting(pending, must_wait)
   return due
 end
 
--- Delivers the first of the pending items, unless the backoff or the rate limit forbids it, or the items must
--- first be merged or separated. Returns the delay before the next step.
+-- Delivers the first of the pending items, unless the backoff or the rate limit forbids it, or the
+-- items must first be merged or separated. Returns the delay before the next step.
 function Sender:deliver_next(pending, finished, must_wait)
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
   if pause_ms > 0 then
-    -- `lost` counts the attempts during which a leader has failed. The receiver is not to blame for those.
+    -- `lost` counts the attempts during which a leader has failed. The receiver is not to blame for
+    -- those.
     if self.backoff.lost == 0 then
       report_delay(mk.time.now_ms() - pending[1].since_ms + pause_ms, "the last attempt has failed")
     end
@@ -196,7 +197,8 @@ function Sender:forget_recorded_deliveries()
   end
 end
 
---- Restores the state from before a reload, and arranges for the next one. Must be called by the main chunk.
+--- Restores the state from before a reload, and arranges for the next one. Must be called by the
+--- main chunk.
 function Deliveries.open(settings, keys, rejected_events)
   local saved = mk.saved
   if not saved then
@@ -214,8 +216,8 @@ function Deliveries.open(settings, keys, rejected_events)
     self.is_saved = true
     return saved
   end)
-  -- A delivery can finish after a reload has saved the state. The old app then emits this event, which is
-  -- queued for the hook of the new one.
+  -- A delivery can finish after a reload has saved the state. The old app then emits this event,
+  -- which is queued for the hook of the new one.
   mk.on("notify.accepted", function(ev)
     if ev.payload.prefix == settings.prefix then
       self.accepted[ev.payload.id] = true

@@ -1,9 +1,10 @@
--- Sends the messages that cannot wait for the log: this node's loss of the quorum, and its *urgent* problems,
--- which are critical and can stop the log, as a full disk can.
+-- Sends the messages that cannot wait for the log: this node's loss of the quorum, and its *urgent*
+-- problems, which are critical and can stop the log, as a full disk can.
 --
--- The node tries to deliver such a message for as long as it is true. Then the leader takes over: it sends
--- the message if the node could not, and later the recovery. Until the leader has taken over, a *note* on the
--- local disk tells the next process of this node that the receiver may be waiting for a recovery.
+-- The node tries to deliver such a message for as long as it is true. Then the leader takes over:
+-- it sends the message if the node could not, and later the recovery. Until the leader has taken
+-- over, a *note* on the local disk tells the next process of this node that the receiver may be
+-- waiting for a recovery.
 local mk = require "moonkeeper"
 local events = require "notify.events"
 local incidents = require "notify.incidents"
@@ -18,14 +19,14 @@ local UNRESOLVED <const> = false
 
 local direct = {}
 
--- Returns the directory of the notes. It is named after the prefix of the outbox instead of the app, so an
--- app with a new name finds them.
+-- Returns the directory of the notes. It is named after the prefix of the outbox instead of the
+-- app, so an app with a new name finds them.
 local function find_notes(settings)
   return ("notify-%s.unresolved"):format(settings.prefix:gsub("[^%w_-]", "_"))
 end
 
--- The disk may be the problem, so the message is sent even without a note. The file calls of an app run in
--- order, so a write that has timed out still precedes a later removal.
+-- The disk may be the problem, so the message is sent even without a note. The file calls of an app
+-- run in order, so a write that has timed out still precedes a later removal.
 local function write_note(path, event)
   local _ = mk.task.with_timeout(NOTE_MS, mk.fs.write, path, mk.msgpack.encode(event))
 end
@@ -43,9 +44,9 @@ local function remove_note(path)
   local _ = mk.task.with_timeout(NOTE_MS, mk.fs.remove, path)
 end
 
--- Returns send(event, ended), which delivers at most one event per window_ms. It returns true once the
--- receiver has accepted the event, and false after a permanent rejection or when the task event `ended` is
--- set.
+-- Returns send(event, ended), which delivers at most one event per window_ms. It returns true once
+-- the receiver has accepted the event, and false after a permanent rejection or when the task event
+-- `ended` is set.
 local function new_sender(settings)
   local next_ms = 0
   return function(event, ended)
@@ -76,7 +77,8 @@ end
 ---@field is_reported boolean? True for a loss that this app has queued for delivery.
 ---@field loss notify.QuorumChange? For a recovery, the loss that it ends, if this app has seen it.
 
---- Reports quorum_lost and, if wanted, quorum_regained. One task handles both, which keeps them in order.
+--- Reports quorum_lost and, if wanted, quorum_regained. One task handles both, which keeps them in
+--- order.
 ---@param enqueue fun(event: notify.Event, on_recorded: function?) Adds an event to the outbox.
 function direct.report_quorum(settings, enqueue, wants_recovery)
   local send = new_sender(settings)
@@ -84,7 +86,8 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
   local changes = mk.task.channel(CHANGES_MAX)
   local loss ---@type notify.QuorumChange? the latest loss
 
-  -- The outbox gets the event in any case. If it has been accepted here, the leader does not send it again.
+  -- The outbox gets the event in any case. If it has been accepted here, the leader does not send
+  -- it again.
   local function report_loss(change)
     write_note(note, change.event)
     if send(change.event, change.ended) then
@@ -224,7 +227,8 @@ function direct.report_problems(settings)
   end)
 end
 
--- Returns true if the event reports the end of a condition that its node announces with direct messages.
+-- Returns true if the event reports the end of a condition that its node announces with direct
+-- messages.
 local function is_recovery(event)
   if event.event == "health_change" then
     return event.details.resolved and problems.is_urgent(event.details)
@@ -251,8 +255,9 @@ local function is_relapse(recovery, problem)
   return problems.lacks_quorum(problem)
 end
 
---- Returns a function that tells whether an event in the outbox must wait. A direct message can overtake the
---- outbox, so a recovery is delivered only while it is still true. The function asks each node at most once.
+--- Returns a function that tells whether an event in the outbox must wait. A direct message can
+--- overtake the outbox, so a recovery is delivered only while it is still true. The function asks
+--- each node at most once.
 ---@return fun(event: notify.Event): boolean
 function direct.new_recovery_check()
   local problems_of = {} -- by node ID, the result of fetch_problems()
@@ -264,7 +269,8 @@ function direct.new_recovery_check()
     if problems_of[id] == nil then
       problems_of[id] = fetch_problems(id)
     end
-    if problems_of[id] == false then -- The node has not answered, so the recovery cannot be confirmed.
+    -- The node has not answered, so the recovery cannot be confirmed.
+    if problems_of[id] == false then
       return true
     end
     for _, problem in ipairs(problems_of[id]) do

@@ -1,5 +1,5 @@
--- Converts hook events and health problems into records for notify.outbox. The ID of a record determines its
--- key, so observations that get the same ID result in one notification.
+-- Converts hook events and health problems into records for notify.outbox. The ID of a record
+-- determines its key, so observations that get the same ID result in one notification.
 local mk = require "moonkeeper"
 
 local HOUR_MS = 3600000
@@ -46,8 +46,9 @@ end
 
 events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
 
--- Returns true for a problem of this app itself, about which a message could arrive only when it is no longer
--- true. A blocked call can also be the symptom of a stalled disk, which has its own message.
+-- Returns true for a problem of this app itself, about which a message could arrive only when it is
+-- no longer true. A blocked call can also be the symptom of a stalled disk, which has its own
+-- message.
 function events.concerns_delivery(problem)
   if problem.code == "call_blocked" then
     return problem.subject == app
@@ -55,8 +56,8 @@ function events.concerns_delivery(problem)
   return problem.subject == app .. "/" .. events.DELIVERY_PROBLEM
 end
 
--- The *unique* kinds of events. Only one node observes such an event, and only once, so a lagging node cannot
--- record it again.
+-- The *unique* kinds of events. Only one node observes such an event, and only once, so a lagging
+-- node cannot record it again.
 events.is_unique = {
   health_change = true,
   quorum_lost = true,
@@ -78,8 +79,8 @@ local function unique_id(ev)
   return local_id(ev) .. "-" .. ev.seq
 end
 
--- Work that keeps failing can move every few seconds. Its moves within one hour share an ID, so only the
--- first is recorded.
+-- Work that keeps failing can move every few seconds. Its moves within one hour share an ID, so
+-- only the first is recorded.
 local function failover_id(ev)
   if not ev.payload.failure then
     return unique_id(ev)
@@ -90,8 +91,8 @@ local function failover_id(ev)
   return ("%s-%d"):format(name, mk.time.wall_ms() // HOUR_MS)
 end
 
--- By kind, the function that returns the rest of an event's ID. Every node that observes the same event
--- derives the same ID.
+-- By kind, the function that returns the rest of an event's ID. Every node that observes the same
+-- event derives the same ID.
 local ids = {
   leader_elected = term_id,
   term_change = term_id,
@@ -139,15 +140,16 @@ local texts = {
 -- The fields of a hook event that are copied to the details of its record.
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
 
--- Returns false for a *replayed* event, which only restates the present because the app or the node has
--- started. A replayed election or change of term is reported, however, since it may have preceded the start
--- on every node, and its ID prevents a duplicate.
+-- Returns false for a *replayed* event, which only restates the present because the app or the node
+-- has started. A replayed election or change of term is reported, however, since it may have
+-- preceded the start on every node, and its ID prevents a duplicate.
 function events.is_reportable(ev)
   if not ev.replayed then
     return true
   end
   if ev.name == "term_change" then
-    -- If the node has read the term from its disk, old_term is 0, which is true only for the first term.
+    -- If the node has read the term from its disk, old_term is 0, which is true only for the first
+    -- term.
     return ev.old_term > 0 or ev.term == 1
   end
   return ev.name == "leader_elected"

@@ -1,14 +1,16 @@
--- Uses durable subscriptions to forward changes to keys under the configured prefixes to the receiver. Each
--- request contains the changes of one log entry, so its ID does not depend on how the backlog is batched.
+-- Uses durable subscriptions to forward changes to keys under the configured prefixes to the
+-- receiver. Each request contains the changes of one log entry, so its ID does not depend on how
+-- the backlog is batched.
 --
--- An event that the receiver rejects permanently goes to notify.dead_letters, so that later ones can proceed.
+-- An event that the receiver rejects permanently goes to notify.dead_letters, so that later ones
+-- can proceed.
 local mk = require "moonkeeper"
 local receiver = require "notify.receiver"
 
 local forward = {}
 
--- Returns a change as the receiver gets it. A key or value that JSON cannot represent is encoded and sent in
--- a field with a different name.
+-- Returns a change as the receiver gets it. A key or value that JSON cannot represent is encoded
+-- and sent in a field with a different name.
 local function describe_change(change)
   local fields = {
     id = change.id,
@@ -22,7 +24,8 @@ local function describe_change(change)
     fields.key = nil
     fields.key_base64 = mk.base64.encode(change.key)
   end
-  if not mk.task.try(receiver.encode, { { fields } }) then -- same nesting depth as in the request body
+  -- same nesting depth as in the request body
+  if not mk.task.try(receiver.encode, { { fields } }) then
     mk.task.checkpoint()
     local is_encoded, result = pcall(mk.msgpack.encode, change.value)
     fields.value = nil
@@ -35,8 +38,8 @@ local function describe_change(change)
   return fields
 end
 
--- Returns the event for the changes of one log entry, or for a *gap*, which stands for the changes that a
--- full subscription has dropped.
+-- Returns the event for the changes of one log entry, or for a *gap*, which stands for the changes
+-- that a full subscription has dropped.
 local function describe_entry(rule, changes)
   local last = changes[#changes]
   local event =
@@ -66,8 +69,8 @@ end
 local Forwarder = {}
 Forwarder.__index = Forwarder
 
--- Attempts one delivery, and stores the event as a dead letter if it is rejected permanently. Returns a
--- description of a temporary failure, or nil.
+-- Attempts one delivery, and stores the event as a dead letter if it is rejected permanently.
+-- Returns a description of a temporary failure, or nil.
 function Forwarder:send(event, lead)
   local wait_ms = self.resume_ms - mk.time.now_ms()
   if wait_ms > 0 then
@@ -82,8 +85,8 @@ function Forwarder:send(event, lead)
   end
 end
 
--- Sends one event for each log entry in a batch. `change.last` marks the last change of an entry. After a
--- temporary failure, asks the subscription to retry the batch.
+-- Sends one event for each log entry in a batch. `change.last` marks the last change of an entry.
+-- After a temporary failure, asks the subscription to retry the batch.
 function Forwarder:deliver(changes, lead)
   local first = 1 -- position of the current entry's first change
   for i, change in ipairs(changes) do

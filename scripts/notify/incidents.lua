@@ -2,17 +2,19 @@
 -- is a set of problems that have a common cause; notify.problems decides which belong together.
 --
 -- The leader regularly compares the members' status with the open incidents, which are replicated.
--- It looks at the present instead of at changes, so neither a restart nor a move of the work can repeat
--- a message or lose a resolution.
+-- It looks at the present instead of at changes, so neither a restart nor a move of the work can
+-- repeat a message or lose a resolution.
 --
 --   (none) -> open    a problem that needs a person has been confirmed; sends the message
---   open   -> open    a warning has become an error, or a cron job has failed again; sends a message
---   open   -> quiet   no node reports the problem or a successor of it, such as disk_full for disk_low
+--   open   -> open    a warning has become an error, or a cron job has failed again; sends a
+--                     message
+--   open   -> quiet   no node reports the problem or a successor of it, such as disk_full for
+--                     disk_low
 --   quiet  -> open    the problem has returned
 --   quiet  -> (none)  resolve_ms has passed; sends a resolution for each code that was sent
 --
--- notify.problems also decides whether a problem needs a person. A problem is *confirmed* once it has lasted
--- long enough, usually 1 s. To send a message is to add it to notify.outbox.
+-- notify.problems also decides whether a problem needs a person. A problem is *confirmed* once it
+-- has lasted long enough, usually 1 s. To send a message is to add it to notify.outbox.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 local events = require "notify.events"
@@ -22,7 +24,8 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
--- Both topics have the same handler, but release 0.9 expects a report with an unsent event on this one.
+-- Both topics have the same handler, but release 0.9 expects a report with an unsent event on this
+-- one.
 local UNSENT_TOPIC = mk.info().app .. ".unsent_incident"
 local RESOLVED <const> = true
 local UNRESOLVED <const> = false
@@ -45,8 +48,8 @@ local NO_INCIDENT <const> = nil
 
 local incidents = {}
 
--- Returns the latest message about each problem code of an incident, as { problem, node }. The list is empty
--- if `incident` is nil.
+-- Returns the latest message about each problem code of an incident, as { problem, node }. The list
+-- is empty if `incident` is nil.
 local function list_messages(incident)
   if not incident then
     return {}
@@ -95,7 +98,7 @@ local function is_incident(value)
     and math.type(value.quiet_ms or 0) == "integer"
 end
 
--- ---- the members' reports ------------------------------------------------------------------------
+-- ---- the members' reports -----------------------------------------------------------------------
 
 local RANKS = { routine_warning = 0, serious_warning = 1, error = 2 }
 
@@ -109,7 +112,8 @@ local function rank(problem, settings)
   return RANKS.routine_warning
 end
 
--- Adds a node's problem to the report of its incident. The problems of one node must be added consecutively.
+-- Adds a node's problem to the report of its incident. The problems of one node must be added
+-- consecutively.
 local function add_problem(reports, problem, node, settings)
   local name = problems.name_incident(problem, node)
   local report = reports[name] or { problem = problem, node = node, nodes = {} }
@@ -161,8 +165,9 @@ local function take_survey(settings)
   return survey
 end
 
--- Returns true if an incident that the survey lacks is known to have ended. It has not ended merely because
--- the nodes that reported it are away, so at least one of them must have listed all of its problems.
+-- Returns true if an incident that the survey lacks is known to have ended. It has not ended merely
+-- because the nodes that reported it are away, so at least one of them must have listed all of its
+-- problems.
 local function has_ended(incident, survey)
   for _, node in ipairs(incident.nodes) do
     if not survey.is_unknown[node] then
@@ -172,9 +177,10 @@ local function has_ended(incident, survey)
   return false
 end
 
--- Returns true if the problem of an incident has turned into another one, its *successor*. Work can move, so
--- a successor also counts on a node that has not reported the incident. There, it must concern the same work:
--- a problem of that host or of the whole app says nothing about the incident.
+-- Returns true if the problem of an incident has turned into another one, its *successor*. Work can
+-- move, so a successor also counts on a node that has not reported the incident. There, it must
+-- concern the same work: a problem of that host or of the whole app says nothing about the
+-- incident.
 local function has_successor(incident, survey)
   local is_reporter = {}
   for _, node in ipairs(incident.nodes) do
@@ -182,7 +188,8 @@ local function has_successor(incident, survey)
   end
   for node, index in pairs(survey.indexes) do
     for _, later in ipairs(mk.unstable.successors.find(incident.problem, index)) do
-      -- One of the two subjects contains the other, as APP contains APP/NAME, so the shorter is the broader.
+      -- One of the two subjects contains the other, as APP contains APP/NAME, so the shorter is the
+      -- broader.
       local is_broader = #later.subject < #incident.problem.subject
       local concerns_same_work = not is_broader and not problems.concerns_host(later)
       if is_reporter[node] or concerns_same_work then
@@ -193,7 +200,7 @@ local function has_successor(incident, survey)
   return false
 end
 
--- ---- transitions ---------------------------------------------------------------------------------
+-- ---- transitions --------------------------------------------------------------------------------
 
 ---@class notify.Tracker Performs the transitions while this node is the leader.
 ---@field lead mk.Holder
@@ -204,8 +211,8 @@ end
 local Tracker = {}
 Tracker.__index = Tracker
 
--- Returns the operations that store an incident, or delete it if it is nil, and add the optional list
--- `new_events` to the outbox.
+-- Returns the operations that store an incident, or delete it if it is nil, and add the optional
+-- list `new_events` to the outbox.
 local function build_ops(keys, name, version, incident, new_events)
   local op = incident and "set" or "delete"
   local ops = { { op = op, key = keys.incidents .. name, value = incident, if_version = version } }
@@ -224,8 +231,8 @@ function Tracker:commit(name, incident, new_events)
   end
 end
 
--- Sends a message about a report, and stores the incident. `previous` is its record, if it is open already.
--- `run` is the failed cron run that the message should name, if any.
+-- Sends a message about a report, and stores the incident. `previous` is its record, if it is open
+-- already. `run` is the failed cron run that the message should name, if any.
 function Tracker:announce(name, previous, report, run)
   local incident = new_incident(report, previous)
   local event = events.describe_problem(report.problem, report.node, UNRESOLVED)
@@ -268,7 +275,8 @@ function Tracker:is_confirmed(name, report, survey)
   return mk.time.now_ms() - since_ms >= needed_ms
 end
 
--- Handles an incident that the survey lists. `incident` is its record, or nil if nothing has been sent yet.
+-- Handles an incident that the survey lists. `incident` is its record, or nil if nothing has been
+-- sent yet.
 function Tracker:on_reported(name, incident, report, survey)
   local function find_run()
     return cron_runs.find_failure(report.problem, survey.statuses[report.node])
@@ -285,8 +293,8 @@ function Tracker:on_reported(name, incident, report, survey)
     self:announce(name, incident, report, find_run())
     return
   end
-  -- A cron job that keeps failing is reported again, once per REPEAT_MS. The absolute value keeps a clock
-  -- that was ahead from suppressing later messages.
+  -- A cron job that keeps failing is reported again, once per REPEAT_MS. The absolute value keeps a
+  -- clock that was ahead from suppressing later messages.
   if math.abs(mk.time.wall_ms() - incident.sent_ms) >= REPEAT_MS then
     local run = find_run()
     if run and run.id ~= incident.run then
@@ -310,7 +318,8 @@ function Tracker:resolve(name, incident)
   self:commit(name, NO_INCIDENT, resolutions)
 end
 
--- Handles a stored incident that the survey lacks, and resolves it once it has been quiet for resolve_ms.
+-- Handles a stored incident that the survey lacks, and resolves it once it has been quiet for
+-- resolve_ms.
 function Tracker:on_unreported(name, incident, survey)
   if has_successor(incident, survey) then
     if incident.quiet_ms then
@@ -332,8 +341,9 @@ function Tracker:on_unreported(name, incident, survey)
   end
 end
 
--- Returns the open and the quiet incidents by name, and the versions of their keys, or nil if they cannot be
--- read. The versions include those of invalid records, so that commit() can overwrite them.
+-- Returns the open and the quiet incidents by name, and the versions of their keys, or nil if they
+-- cannot be read. The versions include those of invalid records, so that commit() can overwrite
+-- them.
 function Tracker:load()
   local items = mk.kv.list(self.keys.incidents, { read = "local" })
   if not items then
@@ -385,10 +395,10 @@ function incidents.track(lead, settings, keys)
   end
 end
 
--- ---- problems that a node has sent itself --------------------------------------------------------
+-- ---- problems that a node has sent itself -------------------------------------------------------
 
--- Answers incidents.hand_over(). Adds a report to its incident, and its unsent event to the outbox, unless
--- the incident already has a message with the same problem code. Returns true on success.
+-- Answers incidents.hand_over(). Adds a report to its incident, and its unsent event to the outbox,
+-- unless the incident already has a message with the same problem code. Returns true on success.
 local function take_over(keys, report)
   local name = problems.name_incident(report.problem, report.node)
   local incident, err, record = mk.kv.get(keys.incidents .. name)
@@ -418,9 +428,9 @@ function incidents.start(keys)
   end
 end
 
---- Asks the leader to open the incident of one of this node's problems, because this node may be unable to
---- write. The leader sends the resolution, and first the event `unsent` if there is one. Returns true on
---- success.
+--- Asks the leader to open the incident of one of this node's problems, because this node may be
+--- unable to write. The leader sends the resolution, and first the event `unsent` if there is one.
+--- Returns true on success.
 ---@param unsent notify.Event?
 function incidents.hand_over(problem, unsent)
   local leader = mk.raft.status().leader_id

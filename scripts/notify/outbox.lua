@@ -1,8 +1,9 @@
 -- The replicated event queue: a local cache and the leader's operations on it.
 --
 -- Each event is a key. Any node can add one, but only the leader changes or deletes it. An event is
--- *finished* once its state is no longer "pending". Its key then remains, so that a slower node cannot record
--- it again. When old keys are deleted, the *watermark*, their highest term and log index, takes on that role.
+-- *finished* once its state is no longer "pending". Its key then remains, so that a slower node
+-- cannot record it again. When old keys are deleted, the *watermark*, their highest term and log
+-- index, takes on that role.
 local mk = require "moonkeeper"
 local is_unique = require("notify.events").is_unique
 local summary = require "notify.summary"
@@ -106,8 +107,8 @@ function Outbox:is_pending(id)
   return item and item.value.state == "pending"
 end
 
--- Returns an event's place in the queue, which is normally the log index of its latest write. A pending
--- summary takes the place of its first event, so that newer events do not overtake it.
+-- Returns an event's place in the queue, which is normally the log index of its latest write. A
+-- pending summary takes the place of its first event, so that newer events do not overtake it.
 local function get_position(item)
   if item.value.state == "pending" and item.value.position then
     return item.value.position
@@ -148,7 +149,8 @@ function Outbox:rate_delay_ms(finished)
       delivered[#delivered + 1] = item.since_ms
     end
   end
-  -- The next delivery must wait until the oldest of the last rate_limit deliveries has left the window.
+  -- The next delivery must wait until the oldest of the last rate_limit deliveries has left the
+  -- window.
   local first_ms = delivered[#delivered - self.settings.rate_limit + 1]
   if not first_ms then
     return 0
@@ -156,8 +158,8 @@ function Outbox:rate_delay_ms(finished)
   return math.max(0, first_ms + self.settings.window_ms - mk.time.now_ms())
 end
 
--- Commits a fenced transaction, retrying until it succeeds, and applies it to the cache. Returns false on a
--- conflict, which means that the cache is stale.
+-- Commits a fenced transaction, retrying until it succeeds, and applies it to the cache. Returns
+-- false on a conflict, which means that the cache is stale.
 function Outbox:commit(ops)
   while true do
     local done, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
@@ -179,8 +181,8 @@ function Outbox:commit(ops)
   end
 end
 
--- Waits until this node's earlier proposals are either committed or discarded. Any command that passes
--- through the log behind them proves that, so this one only reads a key.
+-- Waits until this node's earlier proposals are either committed or discarded. Any command that
+-- passes through the log behind them proves that, so this one only reads a key.
 function Outbox:barrier()
   self:commit { { op = "get", key = self.keys.trimmed } }
 end
@@ -212,8 +214,8 @@ function Outbox:close(item, state)
   }
 end
 
--- Replaces the first pending events with one summary. Returns false if there are not several of them. The
--- batch ends at an earlier summary, so that each summary can list all of its events.
+-- Replaces the first pending events with one summary. Returns false if there are not several of
+-- them. The batch ends at an earlier summary, so that each summary can list all of its events.
 function Outbox:summarize(pending)
   local parts = {}
   local ops = {}
@@ -245,8 +247,9 @@ function Outbox:summarize(pending)
   return true
 end
 
--- Removes the events for which must_wait(event) is true from the pending summary `record`, a notify.Item, and
--- makes them pending again. Returns false if there are none, or if `record` is not a summary.
+-- Removes the events for which must_wait(event) is true from the pending summary `record`, a
+-- notify.Item, and makes them pending again. Returns false if there are none, or if `record` is not
+-- a summary.
 function Outbox:extract(record, must_wait)
   local ops = {}
   local kept = {}
@@ -287,8 +290,8 @@ function Outbox:trim(finished)
   local ops = { { op = "set", key = self.keys.trimmed, value = trimmed } }
   for i = 1, math.min(#finished - keep, BATCH) do
     local value = finished[i].value
-    -- Membership events are identified by their log index, and most others by their term. A *unique* event
-    -- is observed only once, by one node, so it needs no watermark.
+    -- Membership events are identified by their log index, and most others by their term. A
+    -- *unique* event is observed only once, by one node, so it needs no watermark.
     if value.details.index then
       trimmed.index = math.max(trimmed.index, value.details.index)
     elseif not is_unique[value.event] then

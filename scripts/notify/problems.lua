@@ -8,10 +8,11 @@ problems.BOOT_MS = 60000
 
 -- A problem must last this long. A node that has just reconnected reports its outage for a moment.
 local CONFIRM_MS = 1000
--- A critical problem must last longer, because every start and election causes one for a short time. This
--- does not delay urgent problems, which the affected node sends itself.
+-- A critical problem must last longer, because every start and election causes one for a short
+-- time. This does not delay urgent problems, which the affected node sends itself.
 local CONFIRM_CRITICAL_MS = 15000
--- The absence of a drained node must last this long. It is expected, but the node must not be forgotten.
+-- The absence of a drained node must last this long. It is expected, but the node must not be
+-- forgotten.
 local MAINTENANCE_MS = 3600000
 
 local function to_set(codes)
@@ -55,8 +56,8 @@ local BLOCKS_LOG = to_set {
 -- Problems of a node that is starting or stopping.
 local IS_TRANSITION = to_set { "app_starting", "catching_up", "no_leader", "shutting_down" }
 
--- A problem without a subject normally concerns the reporting host, and one with a subject is the same
--- wherever it is reported. These are the exceptions.
+-- A problem without a subject normally concerns the reporting host, and one with a subject is the
+-- same wherever it is reported. These are the exceptions.
 local CONCERNS_CLUSTER =
   to_set { "diverged", "leader_clock_disputed", "leader_clock_wrong", "quota_low", "witness_leads" }
 local CONCERNS_HOST = to_set { "cleanup_failed", "connections_low", "disk_low" }

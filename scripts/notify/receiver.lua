@@ -1,5 +1,6 @@
--- Delivers an event to the receiver, which is a webhook or a program. A status of 2xx or an exit code of 0
--- accepts the event. Most 4xx statuses reject it permanently, and every other failure is temporary.
+-- Delivers an event to the receiver, which is a webhook or a program. A status of 2xx or an exit
+-- code of 0 accepts the event. Most 4xx statuses reject it permanently, and every other failure is
+-- temporary.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 local summary = require "notify.summary"
@@ -27,20 +28,22 @@ function receiver.check_headers(headers)
   end
 end
 
--- Encodes a value as JSON. A forwarded value can be large, so the encoder yields to let other events proceed.
+-- Encodes a value as JSON. A forwarded value can be large, so the encoder yields to let other
+-- events proceed.
 function receiver.encode(value)
   return mk.json.encode(value, { yield = true })
 end
 
--- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410),
--- Request Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.
+-- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and
+-- 410), Request Timeout, Too Early and Too Many Requests. Treating them as rejections would discard
+-- every event.
 local TEMPORARY = {}
 for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do
   TEMPORARY[status] = true
 end
 
--- Returns the text of a message. The output of a failed job is added here instead of being stored in the
--- outbox, because the outbox can be read without the permission for logs.
+-- Returns the text of a message. The output of a failed job is added here instead of being stored
+-- in the outbox, because the outbox can be read without the permission for logs.
 local function compose_text(settings, event)
   local text = ("[%s] %s"):format(mk.info().cluster, event.text)
   if not settings.job_output or not event.details.run then
@@ -93,8 +96,8 @@ local function run_program(settings, event, body, text)
   return false, mk.unstable.private_output.describe(failure, output)
 end
 
--- Returns a copy of a value in which all strings are valid UTF-8. JSON requires that, but the cause of a
--- problem can quote any bytes.
+-- Returns a copy of a value in which all strings are valid UTF-8. JSON requires that, but the cause
+-- of a problem can quote any bytes.
 local function make_printable(value)
   if type(value) == "string" and not utf8.len(value) then
     return (value:gsub("[\x80-\xFF]", "?"))

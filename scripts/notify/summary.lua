@@ -1,5 +1,6 @@
--- The contents of a summary. Many receivers show only its text, so that text lists the *alarms*, which are
--- the health problems and the losses of a quorum, and the ends of the alarms of earlier messages.
+-- The contents of a summary. Many receivers show only its text, so that text lists the *alarms*,
+-- which are the health problems and the losses of a quorum, and the ends of the alarms of earlier
+-- messages.
 local problems = require "notify.problems"
 
 local LINES_MAX = 20 -- for the errors, and again for the warnings and recoveries
@@ -53,8 +54,9 @@ local function has_ended(parts, position)
   return false
 end
 
--- Returns the lines for the errors and quorum losses, and those for the warnings and recoveries. A recovery
--- has a line only if the summary does not list its alarm, whose line already shows the latest state.
+-- Returns the lines for the errors and quorum losses, and those for the warnings and recoveries. A
+-- recovery has a line only if the summary does not list its alarm, whose line already shows the
+-- latest state.
 local function list_lines(parts)
   local errors = { open = {}, ended = {} }
   local others = { open = {}, ended = {} }
@@ -78,8 +80,8 @@ local function list_lines(parts)
   return errors, others
 end
 
--- Appends up to LINES_MAX lines of a group, and counts the rest. The alarms that have ended come last, so
--- that they cannot displace an alarm that still needs a person.
+-- Appends up to LINES_MAX lines of a group, and counts the rest. The alarms that have ended come
+-- last, so that they cannot displace an alarm that still needs a person.
 local function append_group(lines, group, noun)
   local all = table.move(group.ended, 1, #group.ended, #group.open + 1, group.open)
   table.move(all, 1, math.min(#all, LINES_MAX), #lines + 1, lines)

@@ -1,5 +1,5 @@
--- Parses IP addresses into a canonical form, so that all representations of an address map to the same
--- singleton.
+-- Parses IP addresses into a canonical form, so that all representations of an address map to the
+-- same singleton.
 local address = {}
 
 local IPV6_GROUPS = 8
@@ -8,7 +8,8 @@ local IPV4_LOOPBACK = 127
 local IPV4_MULTICAST_MIN = 224
 local IPV6_MULTICAST_MIN = 0xff00
 
--- Returns the value of up to three digits without a leading zero, or nil if they are invalid or exceed `max`.
+-- Returns the value of up to three digits without a leading zero, or nil if they are invalid or
+-- exceed `max`.
 local function parse_decimal(text, max)
   if text ~= "0" and not text:find "^[1-9]%d?%d?$" then
     return nil
@@ -68,7 +69,8 @@ local function parse_ipv6(text)
   return #groups == IPV6_GROUPS and groups or nil
 end
 
--- Abbreviates the longest run of two or more zero groups, or the first such run if there is a tie (RFC 5952).
+-- Abbreviates the longest run of two or more zero groups, or the first such run if there is a tie
+-- (RFC 5952).
 local function format_ipv6(groups)
   -- With a colon at each end, every group is between two colons, wherever the run is.
   local text = (":%x"):rep(IPV6_GROUPS):format(table.unpack(groups)) .. ":"
@@ -81,8 +83,8 @@ local function format_ipv6(groups)
   return text:sub(2, -2)
 end
 
--- Returns the canonical form of an address without a prefix length and whether it is a unicast address
--- that other hosts can reach. Returns nil if the text is not an address.
+-- Returns the canonical form of an address without a prefix length and whether it is a unicast
+-- address that other hosts can reach. Returns nil if the text is not an address.
 function address.normalize(text)
   local bytes = parse_ipv4(text)
   local groups = parse_ipv6(text)

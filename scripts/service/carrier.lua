@@ -1,8 +1,9 @@
 -- Decides whether the holder of a group with units stays while an interface has no carrier.
 --
--- A lost carrier fails the health check of any node. Stopping the units is expensive, however, and helps only
--- if another host can take over. The holder therefore stays unless it has renewed its lease since the loss,
--- and a standby has a carrier. If the loss has also cut it off, its parts expire, as in a partition.
+-- A lost carrier fails the health check of any node. Stopping the units is expensive, however, and
+-- helps only if another host can take over. The holder therefore stays unless it has renewed its
+-- lease since the loss, and a standby has a carrier. If the loss has also cut it off, its parts
+-- expire, as in a partition.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"
@@ -21,8 +22,8 @@ local carrier = {}
 local me = mk.info().id
 local TOPIC = "service.carrier/" .. mk.info().app
 
--- Returns why an interface is unusable, or nil. If only carriers are missing, also returns an address
--- without one.
+-- Returns why an interface is unusable, or nil. If only carriers are missing, also returns an
+-- address without one.
 local function find_link_error(group)
   local checked = {}
   local lost_reason, lost_vip
@@ -40,7 +41,8 @@ local function find_link_error(group)
   return lost_reason, lost_vip
 end
 
---- Verifies the group's interfaces, and updates group.carrier_loss. Returns true, or nil and a message.
+--- Verifies the group's interfaces, and updates group.carrier_loss. Returns true, or nil and a
+--- message.
 function carrier.check(group)
   local reason, lost_vip = find_link_error(group)
   if lost_vip then
@@ -69,8 +71,8 @@ local function has_renewed_since(lease, since_ms)
   return true
 end
 
--- Returns true if another node is eligible and has a carrier. The latest health check of a node may predate a
--- loss that has hit all hosts, so each is asked to look at its links now.
+-- Returns true if another node is eligible and has a carrier. The latest health check of a node may
+-- predate a loss that has hit all hosts, so each is asked to look at its links now.
 local function has_standby(group)
   local is_found = false
   parts.for_each_host(function(node)
@@ -78,7 +80,8 @@ local function has_standby(group)
       return
     end
     local is_ready, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
-    if err and err.code == "not_found" then -- Release 0.9 can tell only the result of its latest check.
+    -- Release 0.9 can tell only the result of its latest check.
+    if err and err.code == "not_found" then
       is_ready = mk.unstable.singleton.can_take(group.singleton, node)
     end
     is_found = is_found or is_ready == true
@@ -98,13 +101,14 @@ function carrier.may_stay(group, held)
   if not has_renewed_since(held.lease, loss.since_ms) or not has_standby(group) then
     return true
   end
-  -- The renewal and the standby's answer may have arrived only because the carrier has returned meanwhile.
-  -- The holder therefore leaves only if the same loss still lasts.
+  -- The renewal and the standby's answer may have arrived only because the carrier has returned
+  -- meanwhile. The holder therefore leaves only if the same loss still lasts.
   carrier.check(group)
   return group.carrier_loss ~= loss
 end
 
---- Answers the holders that look for a standby. find_group(name) returns one of this node's groups, or nil.
+--- Answers the holders that look for a standby. find_group(name) returns one of this node's groups,
+--- or nil.
 function carrier.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)

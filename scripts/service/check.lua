@@ -1,8 +1,9 @@
--- Decides whether this node can hold a group (see service.group). A node is eligible once prepare() has
--- succeeded, and for as long as node() does. Unless noted, functions return a true value, or nil and a
--- message.
+-- Decides whether this node can hold a group (see service.group). A node is eligible once prepare()
+-- has succeeded, and for as long as node() does. Unless noted, functions return a true value, or
+-- nil and a message.
 --
--- `vip` is one of the group's addresses, and `states` has the properties of each unit from `systemctl show`.
+-- `vip` is one of the group's addresses, and `states` has the properties of each unit from
+-- `systemctl show`.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local carrier = require "service.carrier"
@@ -30,10 +31,10 @@ local function check_account(group)
   return true
 end
 
--- ---- addresses -----------------------------------------------------------------------------------
+-- ---- addresses ----------------------------------------------------------------------------------
 
--- Fails if the virtual IP address is also a member's peer address. Such an address would be removed as stale,
--- which would disconnect the member.
+-- Fails if the virtual IP address is also a member's peer address. Such an address would be removed
+-- as stale, which would disconnect the member.
 local function check_members(vip)
   local members, err = mk.cluster.members()
   if not members then
@@ -48,9 +49,9 @@ local function check_members(vip)
   return true
 end
 
--- Sets vip.user to the account that configures the interface: the node's own if it is allowed to, and
--- otherwise root. A group with units always uses root (group.user), because only the cleanup commands of one
--- account keep their order under all failures.
+-- Sets vip.user to the account that configures the interface: the node's own if it is allowed to,
+-- and otherwise root. A group with units always uses root (group.user), because only the cleanup
+-- commands of one account keep their order under all failures.
 local function choose_account(vip, group)
   local allowed, reason = interface.check_permission(vip, group.user)
   vip.user = group.user
@@ -64,9 +65,10 @@ local function choose_account(vip, group)
   return true
 end
 
--- ---- units ---------------------------------------------------------------------------------------
+-- ---- units --------------------------------------------------------------------------------------
 
---- Returns the reason why the group cannot manage its units as they are installed on this host, or nil.
+--- Returns the reason why the group cannot manage its units as they are installed on this host, or
+--- nil.
 function check.find_unit_error(group, states)
   local listed = {}
   for _, state in ipairs(states) do
@@ -104,8 +106,8 @@ local function is_missing_interface(reason)
   return reason:find "Cannot find device" or reason:find "does not exist"
 end
 
---- Returns the reason why a group or an entry of the configuration does not fit this host, or nil. Changes
---- nothing. `states` is nil if the units cannot be observed.
+--- Returns the reason why a group or an entry of the configuration does not fit this host, or nil.
+--- Changes nothing. `states` is nil if the units cannot be observed.
 function check.find_setup_error(entry, states)
   for _, vip in ipairs(entry.addresses or {}) do
     local _, reason = interface.check_link(vip)
@@ -124,11 +126,11 @@ function check.find_setup_error(entry, states)
   return account_error
 end
 
--- ---- the node ------------------------------------------------------------------------------------
+-- ---- the node -----------------------------------------------------------------------------------
 
---- Runs the steps that must succeed once before this node is eligible: it may configure the interfaces, and
---- no part of the group is active on it. Otherwise, a preferred node that cannot start the group would
---- repeatedly take it from a healthy holder.
+--- Runs the steps that must succeed once before this node is eligible: it may configure the
+--- interfaces, and no part of the group is active on it. Otherwise, a preferred node that cannot
+--- start the group would repeatedly take it from a healthy holder.
 function check.prepare(group)
   if group.has_units then
     for _, step in ipairs { parts.stop_leftover_units, systemd.check_watchdogs } do

@@ -1,7 +1,8 @@
--- Runs a short command. Returns its output, or nil and a message that starts with the label; the third result
--- is true after a timeout. `opts` may have the fields `timeout_ms`, `user` and `env` of mk.exec.run, and
--- `is_private` for a command from the settings, whose output goes only to the log. The message quotes the
--- output of our own commands, which describes only units and interfaces.
+-- Runs a short command. Returns its output, or nil and a message that starts with the label; the
+-- third result is true after a timeout. `opts` may have the fields `timeout_ms`, `user` and `env`
+-- of mk.exec.run, and `is_private` for a command from the settings, whose output goes only to the
+-- log. The message quotes the output of our own commands, which describes only units and
+-- interfaces.
 --
 -- A shell script that changes the host has its name in the environment variable SERVICE_SCRIPT. The
 -- models of c:model_hosts() cannot run a shell, and imitate the script of that name.
@@ -38,13 +39,15 @@ return function(label, argv, opts)
     max_bytes = OUTPUT_BYTES,
     tail_bytes = TAIL_BYTES,
   })
-  -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
+  -- If the node was paused, it can notice the timeout before it notices that the command has
+  -- succeeded.
   if result and result.code == 0 then
     return result.stdout
   end
   label = mk.unstable.config.conceal(label)
   if not result and err.code == "denied" and opts.user then
-    return nil, ("the account %s is not available"):format(opts.user) -- mk.singleton reports the remedy.
+    -- mk.singleton reports the remedy.
+    return nil, ("the account %s is not available"):format(opts.user)
   end
   if not result then
     return nil, ("%s failed: %s"):format(label, mk.unstable.config.redact("service", err))

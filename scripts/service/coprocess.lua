@@ -1,7 +1,8 @@
 -- A long-running program that answers each request with one line. It replaces a command that a task
 -- repeats often, because starting a supervised process costs far more than a request.
 --
--- It is only an optimization. After any failure, the caller runs the command, which also explains the error.
+-- It is only an optimization. After any failure, the caller runs the command, which also explains
+-- the error.
 local mk = require "moonkeeper"
 
 local REPLY_MS = 500
@@ -17,9 +18,9 @@ local RESTART_DELAY_MS = 30000
 local Coprocess = {}
 Coprocess.__index = Coprocess
 
---- Sends a request, and first starts the program if that is due. Returns true if the program has answered.
---- Otherwise, it is not running, and the request may have taken effect. The program belongs to the calling
---- task, which must always be the same.
+--- Sends a request, and first starts the program if that is due. Returns true if the program has
+--- answered. Otherwise, it is not running, and the request may have taken effect. The program
+--- belongs to the calling task, which must always be the same.
 function Coprocess:ask(request)
   if not self.process and mk.time.now_ms() >= self.start_ms then
     self.start_ms = mk.time.now_ms() + RESTART_DELAY_MS

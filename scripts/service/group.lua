@@ -1,21 +1,26 @@
--- A group: addresses and systemd units that run together on one node, as one singleton. This module connects
--- the singleton to service.check and service.holder, and watches the group's parts on every node.
+-- A group: addresses and systemd units that run together on one node, as one singleton. This module
+-- connects the singleton to service.check and service.holder, and watches the group's parts on
+-- every node.
 --
--- The *parts* of a group are its addresses and units. A *leftover* is a part that is active on a host that
--- does not hold the group, as after a crash. A node is eligible only after it has stopped its leftovers.
+-- The *parts* of a group are its addresses and units. A *leftover* is a part that is active on a
+-- host that does not hold the group, as after a crash. A node is eligible only after it has stopped
+-- its leftovers.
 --
 -- Other terms:
 --
---   kind        The script that uses this module: bundled:service, or bundled:vip, whose groups are single
---               addresses. kind.has_units tells them apart, whereas group.has_units describes one group.
---   lifetime    The time after which the kernel or systemd ends a part unless the holder extends it.
+--   kind        The script that uses this module: bundled:service, or bundled:vip, whose groups are
+--               single addresses. kind.has_units tells them apart, whereas group.has_units
+--               describes one group.
+--   lifetime    The time after which the kernel or systemd ends a part unless the holder extends
+--               it.
 --   placement   The settings `nodes`, `labels` and `prefer`, which select the hosts for a group.
 --
 -- For guards, see service.guards. For orders, pins, and unmanaged or detached groups, see
 -- service.maintenance. For tenures and kept groups, see service.holder.
 --
--- A script calls groups.open() once, and then groups.start(), place() and stop() as its settings change. Each
--- group has a singleton, which runs holder.run() on one node, and a task, watch_group(), on every node.
+-- A script calls groups.open() once, and then groups.start(), place() and stop() as its settings
+-- change. Each group has a singleton, which runs holder.run() on one node, and a task,
+-- watch_group(), on every node.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local carrier = require "service.carrier"
@@ -40,8 +45,8 @@ local START_MS = 90000
 local WARMUP_MS = 10000
 local RENEWALS_PER_TTL_MIN = 3
 local RENEW_MS = 500
--- The address of bundled:vip lasts for about 2.8 s after a renewal. That must cover this interval, an
--- outage of 2 s, and the reconnection and election that follow it.
+-- The address of bundled:vip lasts for about 2.8 s after a renewal. That must cover this interval,
+-- an outage of 2 s, and the reconnection and election that follow it.
 local VIP_RENEW_MS = 250
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
 local KEEP_MS = 3000 -- time to keep the singleton after a failed unmount
@@ -50,7 +55,8 @@ local OBSERVE_MS = 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.inspection monitors the units there.
 local RELEASE_POLL_MS = 100
 local NEEDS_GUARD <const> = true
-local KEEPS_GUARD <const> = false -- The unit keeps the guard that it may have, but does not get one.
+-- The unit keeps the guard that it may have, but does not get one.
+local KEEPS_GUARD <const> = false
 local ANY_UNIT = "*"
 
 ---@class service.Kind How a script names its groups.
@@ -70,8 +76,8 @@ local ANY_UNIT = "*"
 ---@field announce_error string? Why the latest announcement has failed.
 ---@field is_contested mk.TaskEvent Set to have the holder announce the address again.
 
---- A group has the settings in scripts/service.md and the following fields. All modules read them, but each
---- field is written by only one. This module writes the first ones.
+--- A group has the settings in scripts/service.md and the following fields. All modules read them,
+--- but each field is written by only one. This module writes the first ones.
 ---@class service.Group
 ---@field kind service.Kind
 ---@field title string Name of the group in messages.
@@ -117,13 +123,14 @@ local ANY_UNIT = "*"
 
 local groups = {}
 
-local by_name = {} -- A group that is being restarted stays here, so that its units keep their guards.
+-- A group that is being restarted stays here, so that its units keep their guards.
+local by_name = {}
 local has_labels = mk.task.event() -- set when the labels of the nodes are known
 
--- ---- watching the host ---------------------------------------------------------------------------
+-- ---- watching the host --------------------------------------------------------------------------
 
--- Returns true if this node may stop and guard the group's parts. On a host that the placement excludes,
--- units of the same names may serve another purpose.
+-- Returns true if this node may stop and guard the group's parts. On a host that the placement
+-- excludes, units of the same names may serve another purpose.
 local function may_touch(group)
   return not group.has_units
     or mk.unstable.job.allows { nodes = group.nodes, labels = group.labels }
@@ -133,12 +140,12 @@ local function is_placement_known(group)
   return not group.labels or has_labels.is_set
 end
 
--- Returns the table for guards.update(), which maps units to NEEDS_GUARD or KEEPS_GUARD. The guards of all
--- other units are removed.
+-- Returns the table for guards.update(), which maps units to NEEDS_GUARD or KEEPS_GUARD. The guards
+-- of all other units are removed.
 local function list_managed_units()
   local units = {}
-  -- An unmanaged unit keeps its guard even if it is no longer configured. Until the pins, which list the
-  -- unmanaged units, are known, that could be any unit.
+  -- An unmanaged unit keeps its guard even if it is no longer configured. Until the pins, which
+  -- list the unmanaged units, are known, that could be any unit.
   if not orders.loaded.is_set then
     units[ANY_UNIT] = KEEPS_GUARD
   end
@@ -175,7 +182,8 @@ local function find_stray_unit(group, states)
   end
 end
 
--- Returns a true value if this node holds the units, possibly for another group, or they are unmanaged here.
+-- Returns a true value if this node holds the units, possibly for another group, or they are
+-- unmanaged here.
 local function may_units_run_here(group)
   if group.singleton:held() then
     return true
@@ -189,13 +197,14 @@ local function may_units_run_here(group)
   return group.obstacle and parts.find_unmanaged_owner(group)
 end
 
--- Updates group.states, observe_error and stray_unit. Returns the reason why the units cannot be managed, or
--- nil. If they are installed in an unsuitable way, also rejects the version on trial.
+-- Updates group.states, observe_error and stray_unit. Returns the reason why the units cannot be
+-- managed, or nil. If they are installed in an unsuitable way, also rejects the version on trial.
 local function inspect_units(group)
   local could_run_before = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
-  if not states and not group.states then -- After the first success, the previous states are used instead.
+  -- After the first success, the previous states are used instead.
+  if not states and not group.states then
     return err
   end
   if states then
@@ -215,8 +224,8 @@ local function inspect_units(group)
   return reason
 end
 
--- A host with a problem is inspected often. A healthy holder is inspected rarely, and when its tenure ends.
--- Its wait has two parts, which add up to HOLDER_OBSERVE_MS.
+-- A host with a problem is inspected often. A healthy holder is inspected rarely, and when its
+-- tenure ends. Its wait has two parts, which add up to HOLDER_OBSERVE_MS.
 local function wait_for_next_inspection(group)
   if group.obstacle or group.stray_unit then
     mk.task.sleep(RETRY_MS)
@@ -238,8 +247,9 @@ local function wait_for_next_inspection(group)
   end
 end
 
--- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
--- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
+-- Maintains group.obstacle. These steps are not part of the singleton's health check, because they
+-- can exceed its timeout without being a failure: a leftover unit stops slowly, or systemd reloads
+-- its configuration.
 local function watch_host(group)
   if group.kind.has_units then
     maintenance.load(group) -- sets group.may_be_detached
@@ -247,7 +257,8 @@ local function watch_host(group)
   if group.has_units and group.labels then
     has_labels:wait()
   end
-  -- Waits until a new version has been validated, because check.prepare() below stops the leftovers.
+  -- Waits until a new version has been validated, because check.prepare() below stops the
+  -- leftovers.
   rollout.admit(group, may_touch(group))
   local is_prepared = false
   -- Addresses need no further inspection once the host is prepared, but units are observed forever.
@@ -273,7 +284,8 @@ local function watch_host(group)
   end
 end
 
--- Runs on every node until the group is stopped. Only bundled:service has kept groups and maintenance.
+-- Runs on every node until the group is stopped. Only bundled:service has kept groups and
+-- maintenance.
 local function watch_group(group)
   mk.task.spawn(watch_host, group)
   if not group.kind.has_units then
@@ -282,11 +294,12 @@ local function watch_group(group)
   group.inspected:wait()
   mk.task.spawn(rollout.watch_kept, group)
   orders.loaded:wait()
-  guards.update(list_managed_units) -- Obsolete guards can be removed only now that the pins are known.
+  -- Obsolete guards can be removed only now that the pins are known.
+  guards.update(list_managed_units)
   maintenance.watch(group)
 end
 
--- ---- starting and stopping -----------------------------------------------------------------------
+-- ---- starting and stopping ----------------------------------------------------------------------
 
 -- Tells the singleton of a group whether it needs a holder, which an unmanaged group does not.
 local function update_idle(name)
@@ -320,7 +333,8 @@ local function choose_ttl_ms(group, grace_ms)
   if not group.kind.has_units and not group.stall_tolerance_ms then
     return group.is_exclusive and VIP_TTL_MS or NONEXCLUSIVE_TTL_MS
   end
-  -- The shortest TTL with which the group survives a stall of stall_tolerance_ms: about 19 s by default.
+  -- The shortest TTL with which the group survives a stall of stall_tolerance_ms: about 19 s by
+  -- default.
   local default = mk.unstable.lease.defaults.fit {
     renew_ms = RENEW_MS,
     grace_ms = math.min(grace_ms, EXPIRY_GRACE_MS),
@@ -403,8 +417,8 @@ local function describe_singleton(group)
   mk.unstable.singleton.describe(group.singleton, group.title, remedy)
 end
 
---- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
---- service.Group.
+--- Makes this node a candidate for a group. `group` has the settings of bundled:service, and
+--- becomes a service.Group.
 function groups.start(kind, title, group)
   group.kind = kind
   group.title = title
@@ -430,7 +444,8 @@ function groups.start(kind, title, group)
   return group
 end
 
---- Applies new placement settings to a group that this node holds and may keep. Returns false otherwise.
+--- Applies new placement settings to a group that this node holds and may keep. Returns false
+--- otherwise.
 function groups.place(group, placement)
   if not mk.unstable.singleton.place(group.singleton, placement) then
     return false
@@ -441,9 +456,9 @@ function groups.place(group, placement)
   return true
 end
 
---- Withdraws this node as a candidate, and waits until the group has stopped on it. `is_removed` is false if
---- the group will start again with new settings. Raises an error if those abandon a mount that has not
---- stopped; see rollout.validate_stop().
+--- Withdraws this node as a candidate, and waits until the group has stopped on it. `is_removed` is
+--- false if the group will start again with new settings. Raises an error if those abandon a mount
+--- that has not stopped; see rollout.validate_stop().
 function groups.stop(group, is_removed)
   group.watcher:cancel()
   group.singleton:stop { will_restart = not is_removed }
@@ -457,8 +472,8 @@ function groups.stop(group, is_removed)
   update_host(group.kind)
 end
 
--- Stops the units gracefully. The quorum guard calls this before a shutdown of nodes ends the quorum, after
--- which systemd would kill them.
+-- Stops the units gracefully. The quorum guard calls this before a shutdown of nodes ends the
+-- quorum, after which systemd would kill them.
 local function suspend_units()
   for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
     local group = by_name[name]
@@ -468,8 +483,8 @@ local function suspend_units()
   end
 end
 
--- Forgets all groups when the app is removed or replaced, which removes their guards. The guards outlast a
--- shutdown and a restart of the app.
+-- Forgets all groups when the app is removed or replaced, which removes their guards. The guards
+-- outlast a shutdown and a restart of the app.
 local function release_parts(kind)
   if mk.unstable.job.is_witness() then
     return

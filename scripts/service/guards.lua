@@ -1,8 +1,8 @@
 -- Makes systemd refuse to start the units of this app's groups unless this host holds them.
 --
--- A guard is a drop-in file with the condition that the unit's permit exists; see service.systemd. It is in
--- /etc, so that it also applies at boot and while the node is down. systemd skips a unit whose condition is
--- false without reporting an error, so package scripts succeed.
+-- A guard is a drop-in file with the condition that the unit's permit exists; see service.systemd.
+-- It is in /etc, so that it also applies at boot and while the node is down. systemd skips a unit
+-- whose condition is false without reporting an error, so package scripts succeed.
 local mk = require "moonkeeper"
 local run = require "service.command"
 local systemd = require "service.systemd"
@@ -11,11 +11,12 @@ local TIMEOUT_MS = 30000
 
 -- $0 is the name of the drop-in files. The arguments are pairs of a unit and its permit.
 --
---   1. The `for` loop removes obsolete guards. ${file%.d/*} is the unit of a guard. The `case` keeps the
---      guard if the arguments (" $* ") include that unit (first pattern) or a literal "*" (second pattern).
+--   1. The `for` loop removes obsolete guards. ${file%.d/*} is the unit of a guard. The `case`
+--      keeps the guard if the arguments (" $* ") include that unit (first pattern) or a literal "*"
+--      (second pattern).
 --   2. The `while` loop writes the missing guards. It skips the units whose permit is empty.
---   3. systemd is reloaded if a guard has changed. A marker file records that, so that the next update makes
---      up for the reload if this one is interrupted.
+--   3. systemd is reloaded if a guard has changed. A marker file records that, so that the next
+--      update makes up for the reload if this one is interrupted.
 local SCRIPT = [[
 # Update the guards
 set -e
@@ -70,9 +71,10 @@ local function apply(wanted)
   guards.error = err
 end
 
---- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a
---- table that maps a unit to true if it needs a guard, and to false to leave it as it is. All other units
---- lose their guards, unless the table has the entry ["*"] = false, which leaves them as they are too.
+--- Updates all guards together, because systemd is unresponsive during each reload. list_wanted()
+--- returns a table that maps a unit to true if it needs a guard, and to false to leave it as it is.
+--- All other units lose their guards, unless the table has the entry ["*"] = false, which leaves
+--- them as they are too.
 function guards.update(list_wanted)
   while not idle.is_set do
     idle:wait()

@@ -1,28 +1,32 @@
--- Runs a *group*, a set of virtual IP addresses and systemd units, on the node that holds its singleton:
+-- Runs a *group*, a set of virtual IP addresses and systemd units, on the node that holds its
+-- singleton:
 --
 --   lock the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
 --
--- A failure of any step releases the singleton, so that another node takes over. Three mechanisms stop a
--- group, and each covers a failure of the previous one:
+-- A failure of any step releases the singleton, so that another node takes over. Three mechanisms
+-- stop a group, and each covers a failure of the previous one:
 --
 --   1. The node stops the units while it keeps renewing the lease, for up to stop_ms.
---   2. Cleanup commands stop the units and remove the addresses, even if the node is killed or stopped.
---   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
---      systemd for the units, so it does not depend on any process of moonkeeper.
+--   2. Cleanup commands stop the units and remove the addresses, even if the node is killed or
+--      stopped.
+--   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an
+--      address, and systemd for the units, so it does not depend on any process of moonkeeper.
 --
--- The units get their lifetime from the lease unit (service.systemd). An address with `exclusive = false` may
--- be on two hosts at once, so it has no cleanup command, and its lifetime does not depend on the lease.
+-- The units get their lifetime from the lease unit (service.systemd). An address with
+-- `exclusive = false` may be on two hosts at once, so it has no cleanup command, and its lifetime
+-- does not depend on the lease.
 --
--- service.group describes groups and their parts. A *tenure* is one period as the holder, and `held` is its
--- mk.Holder. service.phases lists the values of group.phase and their transitions.
+-- service.group describes groups and their parts. A *tenure* is one period as the holder, and
+-- `held` is its mk.Holder. service.phases lists the values of group.phase and their transitions.
 --
--- For a move, a drain or a return to a preferred node, the units stop before the tenure ends. If that fails,
--- the phase returns to "starting", and the holder keeps trying to start them instead of giving up.
--- For a restart, a deployment or a shutdown, the tenure ends in any case. If a mount remains, the node
--- *keeps* the singleton, and its next tenure continues in the same way.
+-- For a move, a drain or a return to a preferred node, the units stop before the tenure ends. If
+-- that fails, the phase returns to "starting", and the holder keeps trying to start them instead of
+-- giving up. For a restart, a deployment or a shutdown, the tenure ends in any case. If a mount
+-- remains, the node *keeps* the singleton, and its next tenure continues in the same way.
 --
 -- service.lifetimes implements the third mechanism, and service.inspection monitors the units.
--- service.maintenance describes the steps by which the holder leaves a group unmanaged, and takes it back.
+-- service.maintenance describes the steps by which the holder leaves a group unmanaged, and takes
+-- it back.
 --
 -- The entry point is holder.run(), at the end of the file.
 local mk = require "moonkeeper"
@@ -48,10 +52,10 @@ local KEEP_LEASE <const> = true -- value for the argument `keeps_lease` of syste
 
 local holder = {}
 
--- ---- units ---------------------------------------------------------------------------------------
+-- ---- units --------------------------------------------------------------------------------------
 
--- Returns a true value, or false or nil and a message. If systemctl has recently failed to answer, a short
--- query comes first, because a stop that hangs would take all of stop_ms.
+-- Returns a true value, or false or nil and a message. If systemctl has recently failed to answer,
+-- a short query comes first, because a stop that hangs would take all of stop_ms.
 local function stop_gracefully(group, keeps_lease)
   if group.is_unresponsive and systemd.are_all_active(group) == nil then
     return false, "systemctl does not respond"
@@ -70,15 +74,16 @@ local function stop_or_kill(group, keeps_lease)
   return reason
 end
 
--- Stops the units at the end of a tenure, and sets group.may_be_mounted if that fails. It runs after the
--- holder's other tasks have been canceled, so it keeps the parts alive itself. If it cannot, their lifetimes
--- end the stop early.
+-- Stops the units at the end of a tenure, and sets group.may_be_mounted if that fails. It runs
+-- after the holder's other tasks have been canceled, so it keeps the parts alive itself. If it
+-- cannot, their lifetimes end the stop early.
 local function stop_units(group, held)
   if group.phase == "unmanaged" then
     return
   end
   phases.set(group, "stopping")
-  if not held:is_valid() then -- Without the lease, the cleanup command and the lease unit stop the units.
+  -- Without the lease, the cleanup command and the lease unit stop the units.
+  if not held:is_valid() then
     return
   end
   -- Without the lease unit, nothing would end a slow stop in time.
@@ -93,8 +98,8 @@ local function stop_units(group, held)
   unit_keeper:cancel()
 end
 
--- Runs at the end of a tenure. Keeps the group on this host if another one would mount a file system that
--- this one has failed to unmount.
+-- Runs at the end of a tenure. Keeps the group on this host if another one would mount a file
+-- system that this one has failed to unmount.
 local function keep_if_mounted(group)
   local mounts = mk.unstable.singleton.keep(group.singleton, function()
     return systemd.list_remaining_mounts(group)
@@ -102,9 +107,10 @@ local function keep_if_mounted(group)
   if not mounts then
     return
   end
-  -- The cleanup command would fail until the lease expires, and delay the next start for that long, so it is
-  -- normally disabled. If the version is being rolled back, however, this host cannot refuse to give up the
-  -- mount. The command then remains, unless the group had already been kept when this tenure began.
+  -- The cleanup command would fail until the lease expires, and delay the next start for that long,
+  -- so it is normally disabled. If the version is being rolled back, however, this host cannot
+  -- refuse to give up the mount. The command then remains, unless the group had already been kept
+  -- when this tenure began.
   if group.was_kept or not rollout.is_rejected(group.version) then
     systemd.skip_cleanup(group)
   end
@@ -125,7 +131,7 @@ local function start_units(group)
   return true
 end
 
--- ---- the singleton's function --------------------------------------------------------------------
+-- ---- the singleton's function -------------------------------------------------------------------
 
 -- Adds the addresses, and keeps them alive until the calling task ends.
 local function start_addresses(group, held)
@@ -141,7 +147,8 @@ end
 
 -- Starts the lease unit and keeps it alive. The units are stopped when the calling task ends.
 local function start_lease_unit(group, held)
-  if group.may_be_mounted then -- After a failed stop, the lease unit of the previous tenure can remain.
+  -- After a failed stop, the lease unit of the previous tenure can remain.
+  if group.may_be_mounted then
     tenure.check_step(group, systemd.discard_lease(group))
   end
   local pid =
@@ -171,8 +178,8 @@ local function run_units(group, started)
   return inspection.watch(group, deadline_ms)
 end
 
--- Runs the units after a failed stop. Until they have stayed up, which clears group.failed_stop, a failure
--- must not end the tenure: another host would start the unit that this one could not stop.
+-- Runs the units after a failed stop. Until they have stayed up, which clears group.failed_stop, a
+-- failure must not end the tenure: another host would start the unit that this one could not stop.
 local function restart_units(group, started)
   started:set() -- An order for maintenance must not wait for a start that may never succeed.
   while true do
@@ -192,8 +199,8 @@ local function restart_units(group, started)
   end
 end
 
--- If the previous tenure has failed to stop the units, and they have not stopped since, makes this one
--- continue as after a failed stop of its own.
+-- If the previous tenure has failed to stop the units, and they have not stopped since, makes this
+-- one continue as after a failed stop of its own.
 local function inherit_failed_stop(group)
   if not group.may_be_mounted then
     return
@@ -214,7 +221,8 @@ local function supervise_units(group, started)
     end
     tenure.give_up(group, run_units(group, started))
   end)
-  -- The function runs before each handover. If it returns nil and a reason, this node remains the holder.
+  -- The function runs before each handover. If it returns nil and a reason, this node remains the
+  -- holder.
   mk.unstable.singleton.guard_handovers(group.singleton, function()
     runner:cancel "the service is moving" -- The runner would mistake the stop for a failure.
     runner:wait()
@@ -234,8 +242,8 @@ local function supervise_units(group, started)
   end)
 end
 
--- Starts the parts or adopts the parts that are running. Returns when an operator has ordered maintenance,
--- and service.maintenance has marked the group so that no cleanup stops them.
+-- Starts the parts or adopts the parts that are running. Returns when an operator has ordered
+-- maintenance, and service.maintenance has marked the group so that no cleanup stops them.
 local function run_managed(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
@@ -249,7 +257,8 @@ local function run_managed(group, held)
     mk.task.spawn(lifetimes.restore_addresses, group, held)
     start_lease_unit(group, held)
   end
-  tenure.check_step(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
+  -- From here on, a failure can move the group.
+  tenure.check_step(group, maintenance.unpin(group, held))
   if group.has_units then
     local started = mk.task.event()
     mk.task.spawn(supervise_units, group, started)
@@ -259,7 +268,8 @@ local function run_managed(group, held)
     phases.set(group, "running")
   end
   maintenance.wait_until_marked(group, held)
-  phases.set(group, "unmanaged") -- stop_units() runs when this function returns, and spares such a group.
+  -- stop_units() runs when this function returns, and spares such a group.
+  phases.set(group, "unmanaged")
   mk.unstable.task.cancel_children "the group is unmanaged"
 end
 
@@ -278,7 +288,8 @@ local function removal_timeout_ms(group)
   return math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses)
 end
 
---- Returns the sum of the timeouts of the cleanup commands that run() registers for an exclusive group.
+--- Returns the sum of the timeouts of the cleanup commands that run() registers for an exclusive
+--- group.
 function holder.cleanup_ms(group)
   local total_ms = group.has_units and systemd.CLEANUP_MS or 0
   if #group.addresses > 0 then
@@ -291,7 +302,8 @@ end
 function holder.interrupt(group)
   local held = group.tenure
   if held and held:is_valid() and mk.unstable.lease.phase(held.lease) == "active" then
-    local pause_ms <const> = 0 -- The node competes again at once, and names itself as the successor.
+    -- The node competes again at once, and names itself as the successor.
+    local pause_ms <const> = 0
     group.singleton:resign(pause_ms, mk.info().id)
   end
 end
@@ -315,8 +327,8 @@ local function wait_until_startable(group)
   if group.kind.has_units then
     orders.loaded:wait()
   end
-  -- Units must not start if the nodes that are shutting down are about to end the quorum. The lease could
-  -- not be renewed then, and systemd would kill the units.
+  -- Units must not start if the nodes that are shutting down are about to end the quorum. The lease
+  -- could not be renewed then, and systemd would kill the units.
   while group.has_units and group.kind.quorum_guard:is_suspended() do
     mk.task.sleep(RESUME_POLL_MS)
   end
@@ -324,8 +336,8 @@ end
 
 -- Alternates between managing the group and leaving it unmanaged. Does not return.
 local function follow_orders(group, held)
-  -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of the
-  -- previous tenure may have stopped the parts, so they are started first.
+  -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of
+  -- the previous tenure may have stopped the parts, so they are started first.
   local pin = orders.get_pin(group)
   if pin and pin.is_complete and orders.is_unmanaged(group) then
     tenure.check_step(group, maintenance.mark(group))
@@ -345,7 +357,8 @@ function holder.run(group, held)
   monitor.track_lease(group, held.lease)
   group.was_kept = group.has_units and parts.is_kept(group)
   group.may_be_mounted = group.was_kept
-  -- This runs after stop_units(), which sets may_be_mounted if the units fail to stop in this tenure.
+  -- This runs after stop_units(), which sets may_be_mounted if the units fail to stop in this
+  -- tenure.
   mk.task.defer(function()
     if group.may_be_mounted then
       mk.task.scope(keep_if_mounted, group)
@@ -357,7 +370,8 @@ function holder.run(group, held)
     phases.set(group, "waiting")
   end)
   if not is_locked and group.may_be_mounted then
-    return holder.interrupt(group) -- Unlike a release, a restart lets this node keep the group again.
+    -- Unlike a release, a restart lets this node keep the group again.
+    return holder.interrupt(group)
   elseif not is_locked then
     return held:release()
   end

@@ -1,11 +1,11 @@
 -- Monitors the units of a group (service.Group) on its holder, and decides when they have failed.
 --
--- The *check* is the user's optional health check of the service. It runs every interval_ms, and `fall`
--- consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start in which it may
--- still fail.
+-- The *check* is the user's optional health check of the service. It runs every interval_ms, and
+-- `fall` consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start
+-- in which it may still fail.
 --
--- An *inspection* examines the states of the units, and runs the check if they are up. The inspections move
--- the group between the phases "starting" and "running" (see service.phases).
+-- An *inspection* examines the states of the units, and runs the check if they are up. The
+-- inspections move the group between the phases "starting" and "running" (see service.phases).
 local mk = require "moonkeeper"
 local phases = require "service.phases"
 local probe = require "service.probe"
@@ -25,8 +25,8 @@ local ALLOW_CACHED <const> = false
 
 local inspection = {}
 
--- Returns true if all units were active a short time ago, and `stamp` is still the same. The stamp is the
--- modification time of a directory that systemd changes when any unit starts or stops.
+-- Returns true if all units were active a short time ago, and `stamp` is still the same. The stamp
+-- is the modification time of a directory that systemd changes when any unit starts or stops.
 local function may_assume_active(group, stamp, now_ms)
   local last = group.last_active
   if not last or last.stamp ~= stamp then
@@ -36,9 +36,9 @@ local function may_assume_active(group, stamp, now_ms)
   return now_ms - last.at_ms < limit_ms
 end
 
--- Returns the states of the units if one of them is not active. Returns nil if all are active or systemd does
--- not answer. The latter is not a failure here, because service.lifetimes gives up if systemd really hangs.
--- Updates group.last_active and group.is_unresponsive.
+-- Returns the states of the units if one of them is not active. Returns nil if all are active or
+-- systemd does not answer. The latter is not a failure here, because service.lifetimes gives up if
+-- systemd really hangs. Updates group.last_active and group.is_unresponsive.
 local function observe_if_inactive(group, must_ask)
   local stamp = systemd.get_change_stamp()
   local now_ms = mk.time.now_ms()
@@ -67,9 +67,9 @@ local function describe_state(unit, state)
   return text
 end
 
--- Returns "failed" if a unit is down, or "restarting" if all units that are down are being restarted on
--- request, together with a message. Otherwise, returns "ok". `must_ask` bypasses may_assume_active(). Gives
--- up if the lease unit has ended.
+-- Returns "failed" if a unit is down, or "restarting" if all units that are down are being
+-- restarted on request, together with a message. Otherwise, returns "ok". `must_ask` bypasses
+-- may_assume_active(). Gives up if the lease unit has ended.
 local function judge_units(group, must_ask)
   local states = observe_if_inactive(group, must_ask)
   if not states then
@@ -109,8 +109,8 @@ end
 ---@field restart_until_ms number? Deadline of a restart that someone else has requested.
 ---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
 
--- Inspects the units, and runs the check if they are up. Returns the verdict of judge_units(), and a message
--- if either the units or the check have failed.
+-- Inspects the units, and runs the check if they are up. Returns the verdict of judge_units(), and
+-- a message if either the units or the check have failed.
 local function inspect_service(group, health)
   -- If systemctl hangs, a series of failed checks waits for it only once.
   if health.failures == 0 or not group.is_unresponsive then
@@ -129,8 +129,9 @@ local function inspect_service(group, health)
   return verdict, failure
 end
 
--- A restart by an administrator or a package script has the time limits of a stop and a start. The units
--- may be active again by the next inspection at next_ms, so a new warmup is counted from then.
+-- A restart by an administrator or a package script has the time limits of a stop and a start. The
+-- units may be active again by the next inspection at next_ms, so a new warmup is counted from
+-- then.
 local function allow_restart(group, health, next_ms)
   if not health.restart_until_ms then
     health.restart_until_ms = mk.time.now_ms() + group.stop_ms + group.start_ms
@@ -147,8 +148,8 @@ local function extend_warmup_once(group, health)
   end
 end
 
--- Enters the phase "running", or stays in it, after a successful inspection. Forgets a failed stop once the
--- units have been up for RESTART_STABLE_MS.
+-- Enters the phase "running", or stays in it, after a successful inspection. Forgets a failed stop
+-- once the units have been up for RESTART_STABLE_MS.
 local function record_success(group, health)
   if group.phase ~= "running" then
     group.singleton:set_starting(false)
@@ -169,8 +170,8 @@ local function is_warming_up(group, health)
   return group.phase ~= "running" and mk.time.now_ms() < health.warmup_end_ms
 end
 
--- Counts a failed inspection toward `fall`, unless the warmup excuses it. `verdict` and `failure` are the
--- results of inspect_service(). Returns a message once `fall` is reached.
+-- Counts a failed inspection toward `fall`, unless the warmup excuses it. `verdict` and `failure`
+-- are the results of inspect_service(). Returns a message once `fall` is reached.
 local function record_failure(group, health, verdict, failure)
   if group.phase == "starting" then
     group.singleton:set_starting(true, failure)
@@ -206,8 +207,9 @@ local function retry_while_starting(group, health, next_ms)
   end
 end
 
---- Inspects the service every interval_ms, and returns a message after `fall` consecutive failures. During
---- the warmup, which lasts until the check has passed once or its time is up, only a failed unit counts.
+--- Inspects the service every interval_ms, and returns a message after `fall` consecutive failures.
+--- During the warmup, which lasts until the check has passed once or its time is up, only a failed
+--- unit counts.
 ---@param start_end_ms number Time at which start_ms has passed since the start.
 function inspection.watch(group, start_end_ms)
   local health = { ---@type service.Health

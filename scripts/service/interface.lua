@@ -1,8 +1,9 @@
 -- Commands that inspect and change a network interface. `vip` is a result of address.parse with the
--- additional fields `interface` and `user`, the account that runs the commands (nil: the node's own). Unless
--- noted, functions return a true value, or nil and a message.
+-- additional fields `interface` and `user`, the account that runs the commands (nil: the node's
+-- own). Unless noted, functions return a true value, or nil and a message.
 --
--- An address can have a *lifetime*, after which the kernel removes it. `ip` calls such an address "dynamic".
+-- An address can have a *lifetime*, after which the kernel removes it. `ip` calls such an address
+-- "dynamic".
 local mk = require "moonkeeper"
 local coprocess = require "service.coprocess"
 local run = require "service.command"
@@ -19,14 +20,14 @@ local function run_ip(argv, user)
   return run("`" .. table.concat(argv, " ") .. "`", argv, { timeout_ms = TIMEOUT_MS, user = user })
 end
 
--- Returns the command that removes the address. Unlike `ip address delete`, it succeeds if the address is
--- absent. `filter` is an optional keyword of `ip` that the address must match.
+-- Returns the command that removes the address. Unlike `ip address delete`, it succeeds if the
+-- address is absent. `filter` is an optional keyword of `ip` that the address must match.
 local function build_removal(vip, filter)
   return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip, filter }
 end
 
--- Registers the removal of the address as a cleanup command, which spares an address without a lifetime.
--- Raises an error on failure.
+-- Registers the removal of the address as a cleanup command, which spares an address without a
+-- lifetime. Raises an error on failure.
 function interface.defer_removal(vip, timeout_ms)
   mk.exec.defer(build_removal(vip, "dynamic"), { timeout_ms = timeout_ms, user = vip.user })
 end
@@ -43,9 +44,9 @@ end
 local function build_assignment(vip, seconds)
   local lifetime = tostring(seconds)
   local argv = { "ip", "address", "replace", vip.cidr, "dev", vip.interface, "valid_lft", lifetime }
-  -- Without these IPv6 options, the node's own connections could use the address as their source, duplicate
-  -- address detection would delay a failover, and the host's route to the subnet would expire with the
-  -- address.
+  -- Without these IPv6 options, the node's own connections could use the address as their source,
+  -- duplicate address detection would delay a failover, and the host's route to the subnet would
+  -- expire with the address.
   local options = vip.is_ipv6 and { "preferred_lft", "0", "nodad", "noprefixroute" }
     or { "preferred_lft", lifetime }
   return table.move(options, 1, #options, #argv + 1, argv)
@@ -56,8 +57,8 @@ function interface.assign(vip, seconds)
   return run_ip(build_assignment(vip, seconds), vip.user)
 end
 
--- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so the
--- output of a second command confirms the first.
+-- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so
+-- the output of a second command confirms the first.
 function interface.new_assigner(user)
   local batch = coprocess({ "ip", "-brief", "-batch", "-" }, user)
   return function(vip, seconds)
@@ -85,9 +86,11 @@ function interface.check_permission(vip, user)
   return run_ip({ "ip", "link", "set", "dev", vip.interface }, user)
 end
 
--- Verifies that the interface is up and has a carrier. If it exists but has none, the third result is true.
+-- Verifies that the interface is up and has a carrier. If it exists but has none, the third result
+-- is true.
 function interface.check_link(vip)
-  local cache = links_up or {} -- Without monitoring, the result goes into a table that is discarded.
+  -- Without monitoring, the result goes into a table that is discarded.
+  local cache = links_up or {}
   local now_ms = mk.time.now_ms()
   if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then
     return true
@@ -109,8 +112,8 @@ function interface.count_carrier_changes(vip)
   return link and tonumber(link:match '"carrier_changes":(%d+)')
 end
 
--- Runs forever, and lets check_link() reuse its result until any link changes. The cache is replaced instead
--- of cleared, which also discards the result of a check in progress.
+-- Runs forever, and lets check_link() reuse its result until any link changes. The cache is
+-- replaced instead of cleared, which also discards the result of a check in progress.
 function interface.monitor_links()
   while true do
     local process = mk.exec.spawn(

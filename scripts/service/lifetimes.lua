@@ -1,22 +1,23 @@
--- Keeps the addresses and units of a group alive on its holder. Each has a *lifetime* that ends before the
--- lease does, and is extended after each renewal. The kernel enforces it for an address. For the units, it is
--- the watchdog timer of the lease unit (see service.systemd).
+-- Keeps the addresses and units of a group alive on its holder. Each has a *lifetime* that ends
+-- before the lease does, and is extended after each renewal. The kernel enforces it for an address.
+-- For the units, it is the watchdog timer of the lease unit (see service.systemd).
 --
--- `group` is a service.Group, and `held` is the mk.Holder of its singleton. If a lifetime cannot be extended,
--- the holder gives up the group.
+-- `group` is a service.Group, and `held` is the mk.Holder of its singleton. If a lifetime cannot be
+-- extended, the holder gives up the group.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local nonexclusive = require "service.nonexclusive"
 local systemd = require "service.systemd"
 local tenure = require "service.tenure"
 
--- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd
--- is up to 250 ms late, and the units then have to exit and be unmounted.
+-- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s
+-- late. systemd is up to 250 ms late, and the units then have to exit and be unmounted.
 local LATENESS_MS = 1200
 -- A lifetime is extended for the last time when this much usable lease time remains.
 local LAST_SECOND_MS = 1100
 local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
-local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a request.
+-- An extension of the units' lifetime by less than this is not worth a request.
+local GAIN_MIN_MS = 750
 local ANNOUNCE_MIN_MS = 1000
 local ANNOUNCE_MAX_MS = 60000
 local NONEXCLUSIVE_ANNOUNCE_MAX_MS = 8000 -- A second holder can disappear without notice.
@@ -37,13 +38,13 @@ function lifetimes.usable_ms(held)
   return math.floor(held:remaining_ms()) - LATENESS_MS
 end
 
--- Calls extend(group, held, coprocesses) now and after each lease renewal. `extend` is extend_addresses() or
--- extend_units(). Sets the optional event `extended` after the first call.
+-- Calls extend(group, held, coprocesses) now and after each lease renewal. `extend` is
+-- extend_addresses() or extend_units(). Sets the optional event `extended` after the first call.
 --
--- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
--- does. If renewals stop, a final call covers most of the difference. For example, with 4 s of the lease
--- left, 2.8 s are usable, and the address gets 2 s. The final call comes 1.7 s later, when 1.1 s are usable,
--- and gives it 1 s. The address thus lasts for 2.7 s in all.
+-- The lifetime of an address is rounded down to whole seconds, so it can end before the usable
+-- lease time does. If renewals stop, a final call covers most of the difference. For example, with
+-- 4 s of the lease left, 2.8 s are usable, and the address gets 2 s. The final call comes 1.7 s
+-- later, when 1.1 s are usable, and gives it 1 s. The address thus lasts for 2.7 s in all.
 local function keep_alive(extend, group, held, extended)
   mk.unstable.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
   local first_vip = group.addresses[1]
@@ -68,10 +69,11 @@ local function keep_alive(extend, group, held, extended)
   end
 end
 
--- ---- addresses -----------------------------------------------------------------------------------
+-- ---- addresses ----------------------------------------------------------------------------------
 
--- Tells the neighboring hosts that the address is now here. They may miss that, so it is repeated after 1 s,
--- 2 s, 4 s and so on. The series restarts after an error, and when vip.is_contested is set.
+-- Tells the neighboring hosts that the address is now here. They may miss that, so it is repeated
+-- after 1 s, 2 s, 4 s and so on. The series restarts after an error, and when vip.is_contested is
+-- set.
 local function announce(group, vip)
   local max_ms = group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
   local count = 0 -- announcements in the current series
@@ -90,8 +92,8 @@ local function announce(group, vip)
   end
 end
 
--- Adds an address or renews its lifetime, and starts to announce it if it is new. If `coprocesses` is nil or
--- has failed, runs the ordinary command, and gives up if that fails.
+-- Adds an address or renews its lifetime, and starts to announce it if it is new. If `coprocesses`
+-- is nil or has failed, runs the ordinary command, and gives up if that fails.
 local function extend_address(group, held, vip, coprocesses)
   local now_ms = mk.time.now_ms()
   local lifetime_ms = group.is_exclusive and lifetimes.usable_ms(held)
@@ -111,7 +113,8 @@ local function extend_address(group, held, vip, coprocesses)
     -- The attempt has taken time, so the lifetime is computed again for the ordinary command.
     return extend_address(group, held, vip)
   end
-  if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
+  -- The address was just added, or restored after it expired.
+  if mk.time.now_ms() >= vip.expires_ms then
     if vip.announcer then
       vip.announcer:cancel()
     end
@@ -136,9 +139,10 @@ function lifetimes.keep_addresses(group, held, extended)
   return keep_alive(extend_addresses, group, held, extended)
 end
 
---- Runs forever, and adds and announces the addresses whenever a lost carrier returns. In the meantime, a
---- network manager may have removed them, and the switch may have forgotten them. keep_alive() would add them
---- only after the next renewal of the lease, which may have to wait for an election.
+--- Runs forever, and adds and announces the addresses whenever a lost carrier returns. In the
+--- meantime, a network manager may have removed them, and the switch may have forgotten them.
+--- keep_alive() would add them only after the next renewal of the lease, which may have to wait for
+--- an election.
 function lifetimes.restore_addresses(group, held)
   while true do
     group.carrier_loss_ended:wait()
@@ -150,16 +154,18 @@ function lifetimes.restore_addresses(group, held)
   end
 end
 
--- ---- units ---------------------------------------------------------------------------------------
+-- ---- units --------------------------------------------------------------------------------------
 
--- Renews the lifetime of the units. If `coprocesses` is nil or has failed, runs the ordinary command.
+-- Renews the lifetime of the units. If `coprocesses` is nil or has failed, runs the ordinary
+-- command.
 --
--- systemd measures the lifetime from the moment at which it gets the request, so a slow request makes the
--- timer expire late. The lifetime is therefore shortened on the assumption that this request is as slow as
--- the previous one. Returns false if it was much slower, in which case the timer must be set again.
+-- systemd measures the lifetime from the moment at which it gets the request, so a slow request
+-- makes the timer expire late. The lifetime is therefore shortened on the assumption that this
+-- request is as slow as the previous one. Returns false if it was much slower, in which case the
+-- timer must be set again.
 --
--- For example, after a request that took 500 ms, the lifetime is shortened by the 200 ms that exceed
--- NOTIFY_DELAY_MS, and this request may take up to 500 + 150 ms.
+-- For example, after a request that took 500 ms, the lifetime is shortened by the 200 ms that
+-- exceed NOTIFY_DELAY_MS, and this request may take up to 500 + 150 ms.
 local function reset_timer(group, timer, held, coprocesses)
   local sent_ms = mk.time.now_ms()
   local expected_ms = timer.delay_ms
@@ -175,7 +181,8 @@ local function reset_timer(group, timer, held, coprocesses)
   return timer.delay_ms <= tolerated_ms
 end
 
--- Renews the lifetime of the units if that gains enough time, or if this is the final call of keep_alive().
+-- Renews the lifetime of the units if that gains enough time, or if this is the final call of
+-- keep_alive().
 local function extend_units(group, held, coprocesses)
   local timer = group.timer
   if not timer then

@@ -1,27 +1,33 @@
--- Carries out `moonkeeper services unmanage` and `manage`, which begin and end the maintenance of a service.
+-- Carries out `moonkeeper services unmanage` and `manage`, which begin and end the maintenance of a
+-- service.
 --
--- During maintenance, a group is *unmanaged*: it has no monitoring or failover. service.group defines groups,
--- parts, lifetimes and leftovers, and service.parts has the locks. `held` is the singleton's mk.Holder.
+-- During maintenance, a group is *unmanaged*: it has no monitoring or failover. service.group
+-- defines groups, parts, lifetimes and leftovers, and service.parts has the locks. `held` is the
+-- singleton's mk.Holder.
 --
--- The parts of an unmanaged group must outlive the node, so they have no lifetimes. Maintenance uses:
+-- The parts of an unmanaged group must outlive the node, so they have no lifetimes. Maintenance
+-- uses:
 --
 --   the order    A record in which the operator asks for the group to be unmanaged.
---   the pin      A record that names the group's host, and keeps all other hosts from starting the group.
---   the file     service-NAME.unmanaged, in the data directory of that host. It tells a node that starts
---                without a quorum that the parts are not leftovers.
---   the marker   A file in /run. It keeps the cleanup command and the lease unit (see service.systemd) from
---                stopping the units.
+--   the pin      A record that names the group's host, and keeps all other hosts from starting the
+--                group.
+--   the file     service-NAME.unmanaged, in the data directory of that host. It tells a node that
+--                starts without a quorum that the parts are not leftovers.
+--   the marker   A file in /run. It keeps the cleanup command and the lease unit (see
+--                service.systemd) from stopping the units.
 --
 -- The first three steps begin the maintenance, and the last two end it:
 --
---   pin      The holder commits the pin (service.orders), and makes the locks of the parts permanent.
+--   pin      The holder commits the pin (service.orders), and makes the locks of the parts
+--            permanent.
 --   mark     It creates the file and the marker, while it still keeps the parts alive.
 --   detach   It removes the lifetimes of the parts, and marks the pin as complete.
 --   attach   It gives the parts lifetimes again (service.holder), and removes the file.
 --   unpin    It deletes the pin, and returns the locks to its lease.
 --
 -- A part thus lacks a lifetime only while the pin exists, unless an operator uses --force.
--- group.may_be_detached is true while the file may exist: from the start of "mark" to the end of "attach".
+-- group.may_be_detached is true while the file may exist: from the start of "mark" to the end of
+-- "attach".
 --
 -- Each host derives the state of a group from the order, the pin and the file:
 --
@@ -29,15 +35,19 @@
 --   managed     no pin and no file            unmanaged or remote, when a holder pins the group
 --   remote      another host's pin, no file   managed, when the pin is deleted
 --   unmanaged   own pin, and the order        returning, when the order is withdrawn or refused
---   returning   own pin, but no order         managed, when the holder has attached and unpinned the group,
---                                             or when this host gives up because it cannot become the holder
---   mismatched  own pin for other parts       unmanaged or returning, when the settings are restored
---   orphaned    the file, but no own pin      managed or remote, when this host has stopped the parts
+--   returning   own pin, but no order         managed, when the holder has attached and unpinned
+--                                             the group, or when this host gives up because it
+--                                             cannot become the holder
+--   mismatched  own pin for other parts       unmanaged or returning, when the settings are
+--                                             restored
+--   orphaned    the file, but no own pin      managed or remote, when this host has stopped the
+--                                             parts
 --
--- After `manage --force`, any host without the file deletes the pin, which leaves the pinned host orphaned.
+-- After `manage --force`, any host without the file deletes the pin, which leaves the pinned host
+-- orphaned.
 --
--- service.holder takes the five steps by calling wait_until_marked(), detach() and unpin(). Every host also
--- runs watch(), which ends a maintenance that no holder can end.
+-- service.holder takes the five steps by calling wait_until_marked(), detach() and unpin(). Every
+-- host also runs watch(), which ends a maintenance that no holder can end.
 --
 -- Unless noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
@@ -48,7 +58,8 @@ local systemd = require "service.systemd"
 
 local RETRY_MS = 200
 local UNREADABLE_MS = 3000 -- time for which other hosts wait for a host that cannot read its file
-local CLAIM_MS = 5000 -- time for the pinned host to take the singleton, in addition to its health checks
+-- time for the pinned host to take the singleton, in addition to its health checks
+local CLAIM_MS = 5000
 
 -- Arguments of delete_pin() and pin_here().
 local NO_HOLDER <const> = nil
@@ -59,16 +70,17 @@ local maintenance = {}
 
 local me = mk.info().id
 
--- Returns the time that the pinned host has to take the singleton. It must first pass `rise` health checks,
--- so the default is 5 s + 2 * 1 s.
+-- Returns the time that the pinned host has to take the singleton. It must first pass `rise` health
+-- checks, so the default is 5 s + 2 * 1 s.
 local function claim_ms(group)
   return CLAIM_MS + group.rise * group.interval_ms
 end
 
--- ---- the pin and the file ------------------------------------------------------------------------
+-- ---- the pin and the file -----------------------------------------------------------------------
 
--- Returns the operations that store the pin, or delete it if it is nil. The locks of the parts are permanent
--- with a pin, and otherwise belong to the holder's lease. Without a holder, they are deleted.
+-- Returns the operations that store the pin, or delete it if it is nil. The locks of the parts are
+-- permanent with a pin, and otherwise belong to the holder's lease. Without a holder, they are
+-- deleted.
 local function list_pin_operations(group, held, old_pin, pin)
   local locks = held and parts.list_locks(group) or {}
   local ops = { { op = pin and "set" or "delete", key = orders.pin_key(group), value = pin } }
@@ -89,9 +101,9 @@ local function list_pin_operations(group, held, old_pin, pin)
   return ops
 end
 
--- Replaces or deletes the pin together with the locks, unless the orders or the holder have changed. Without
--- `held`, the singleton must be vacant. Returns true once service.orders has seen the change. After a
--- failure, it pauses and returns false, so the caller can retry at once.
+-- Replaces or deletes the pin together with the locks, unless the orders or the holder have
+-- changed. Without `held`, the singleton must be vacant. Returns true once service.orders has seen
+-- the change. After a failure, it pauses and returns false, so the caller can retry at once.
 local function commit_pin(group, held, pin)
   local old_pin = orders.get_pin(group)
   local compare = orders.compare(group)
@@ -126,7 +138,8 @@ local function pin_here(group, held, is_complete)
       app = mk.info().app,
       units = group.units,
       parts = orders.format_parts(group),
-      -- `services manage` (cli/services.lua) allows this host that much time to end the maintenance.
+      -- `services manage` (cli/services.lua) allows this host that much time to end the
+      -- maintenance.
       confirm_ms = group.singleton.ttl_ms + claim_ms(group) + group.singleton.grace_ms,
       at_ms = mk.time.wall_ms(),
       action = (is_complete and "detached " or "pinned ") .. group.title,
@@ -137,8 +150,8 @@ local function pin_here(group, held, is_complete)
   end
 end
 
--- Withdraws the order to unmanage the group, if there is one, and records the reason for the operator.
--- Retries until this node sees that the order has changed.
+-- Withdraws the order to unmanage the group, if there is one, and records the reason for the
+-- operator. Retries until this node sees that the order has changed.
 local function refuse(group, reason)
   local order = orders.get(group)
   local record = {
@@ -158,8 +171,8 @@ local function refuse(group, reason)
   end
 end
 
--- Refuses an order that was meant for an earlier holder. The operator has not seen this holder, on which the
--- service may never have worked.
+-- Refuses an order that was meant for an earlier holder. The operator has not seen this holder, on
+-- which the service may never have worked.
 local function refuse_if_inherited(group, held)
   local token = orders.get(group).token
   if token and token ~= held.token then
@@ -193,9 +206,10 @@ function maintenance.load(group)
   group.is_unreadable = nil
 end
 
--- ---- the holder ----------------------------------------------------------------------------------
+-- ---- the holder ---------------------------------------------------------------------------------
 
---- Ends the maintenance, if any. The units must have a lifetime, and the addresses must be getting one.
+--- Ends the maintenance, if any. The units must have a lifetime, and the addresses must be getting
+--- one.
 function maintenance.unpin(group, held)
   refuse_if_inherited(group, held)
   if group.may_be_detached then
@@ -215,7 +229,8 @@ function maintenance.unpin(group, held)
   return true
 end
 
---- Keeps the cleanup, the lease unit and later node processes from stopping the parts of a pinned group.
+--- Keeps the cleanup, the lease unit and later node processes from stopping the parts of a pinned
+--- group.
 function maintenance.mark(group)
   group.may_be_detached = true -- A write that fails may still have created the file.
   local ok, err = mk.unstable.checked_file.write(
@@ -253,8 +268,8 @@ function maintenance.wait_until_marked(group, held)
       refuse(group, reason)
       remove_marker(group)
     end
-    -- The order is gone, but a pin may exist: marking has failed, or a write with an unknown outcome has
-    -- taken effect after all.
+    -- The order is gone, but a pin may exist: marking has failed, or a write with an unknown
+    -- outcome has taken effect after all.
     while not maintenance.unpin(group, held) do
       mk.task.sleep(RETRY_MS)
     end
@@ -272,11 +287,13 @@ local function make_addresses_permanent(group)
   return nil
 end
 
---- Makes the parts of a marked group independent of this node, or withdraws a new order if an address cannot
---- be made permanent. After a reboot, this restores the addresses and allows the units to start.
+--- Makes the parts of a marked group independent of this node, or withdraws a new order if an
+--- address cannot be made permanent. After a reboot, this restores the addresses and allows the
+--- units to start.
 function maintenance.detach(group, held)
   local address_error = make_addresses_permanent(group)
-  -- This is necessary even after an error, because adopting the units again starts a new lease unit.
+  -- This is necessary even after an error, because adopting the units again starts a new lease
+  -- unit.
   if group.has_units then
     local ok, reason = systemd.detach(group)
     if not ok then
@@ -296,7 +313,7 @@ function maintenance.detach(group, held)
   return true
 end
 
--- ---- without a holder ----------------------------------------------------------------------------
+-- ---- without a holder ---------------------------------------------------------------------------
 
 ---@return "managed"|"remote"|"unmanaged"|"returning"|"mismatched"|"orphaned"
 local function find_state(group)
@@ -346,14 +363,15 @@ local function stop_parts(group)
   return true
 end
 
--- Tries once to stop the detached parts and remove the file, and sets group.eviction_error. Does nothing if
--- the orders that this node knows may be obsolete, as while it is catching up, or if it is the holder.
+-- Tries once to stop the detached parts and remove the file, and sets group.eviction_error. Does
+-- nothing if the orders that this node knows may be obsolete, as while it is catching up, or if it
+-- is the holder.
 local function evict(group)
   if not are_orders_current(group) or group.singleton:held() then
     return
   end
-  -- While this is set, service.orders keeps this host from taking the singleton, and service.group no longer
-  -- counts the units as unmanaged here.
+  -- While this is set, service.orders keeps this host from taking the singleton, and service.group
+  -- no longer counts the units as unmanaged here.
   group.is_evicting = true
   local ok, reason = stop_parts(group)
   if ok then
@@ -367,19 +385,22 @@ local function evict(group)
   group.is_evicting = false
 end
 
--- Returns a true value if the current time must not count against this host's claim to the singleton.
+-- Returns a true value if the current time must not count against this host's claim to the
+-- singleton.
 local function is_claim_excused(singleton, ordered_ms)
   -- A holder has made its claim already, and without a leader no claim can be committed.
   if singleton:held() or not mk.raft.status().leader_id then
     return true
   end
   local state = mk.unstable.singleton.state(singleton)
-  -- The host has had its chance. If each new backoff excused it, a broken host would keep the pin forever.
+  -- The host has had its chance. If each new backoff excused it, a broken host would keep the pin
+  -- forever.
   local has_failed_since_order = state.failed_ms and state.failed_ms >= ordered_ms
   if has_failed_since_order then
     return false
   end
-  -- Even a healthy host must wait for an earlier backoff to end, and for the previous holder's key to go.
+  -- Even a healthy host must wait for an earlier backoff to end, and for the previous holder's key
+  -- to go.
   return state.is_backing_off or state.holder
 end
 
@@ -402,7 +423,8 @@ local function has_claim_expired(group, timer)
   return timer.started_ms ~= nil and mk.time.now_ms() - timer.started_ms >= claim_ms(group)
 end
 
--- Takes one step toward "managed". The parts must stop first, because the pin keeps other hosts waiting.
+-- Takes one step toward "managed". The parts must stop first, because the pin keeps other hosts
+-- waiting.
 local function abandon_claim(group)
   if group.may_be_detached then
     evict(group)
@@ -411,8 +433,8 @@ local function abandon_claim(group)
   end
 end
 
---- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.
---- The group must have been inspected, and the orders loaded.
+--- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was
+--- forced. The group must have been inspected, and the orders loaded.
 function maintenance.watch(group)
   local claim_timer -- exists only in the state "returning"
   while true do
@@ -435,8 +457,8 @@ function maintenance.watch(group)
       delete_pin(group, NO_HOLDER)
     end
     orders.update_idle(group)
-    -- A managed group needs no polling. If a timer is left, however, the loop must run again to discard it.
-    -- Otherwise, the next maintenance could find it expired, and give up at once.
+    -- A managed group needs no polling. If a timer is left, however, the loop must run again to
+    -- discard it. Otherwise, the next maintenance could find it expired, and give up at once.
     orders.wait(function()
       return claim_timer or find_state(group) ~= "managed"
     end)

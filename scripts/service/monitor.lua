@@ -48,8 +48,8 @@ local function find_holder_problem(group)
   for _, vip in ipairs(group.addresses) do
     if vip.announce_error and not stays_without_carrier then
       return {
-        -- An announcement also fails before a check notices a lost carrier, and afterward until the address
-        -- has been restored.
+        -- An announcement also fails before a check notices a lost carrier, and afterward until the
+        -- address has been restored.
         after_ms = group.has_units and group.interval_ms + ANNOUNCE_RETRY_MS or nil,
         cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
         remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf",
@@ -89,8 +89,8 @@ local function find_problem(group)
   return group.singleton:held() and find_holder_problem(group)
 end
 
--- Returns the time after which a unit that runs on this host is reported as stray. Returns nil if it may run
--- here, because this node holds the group or has kept it (see service.holder).
+-- Returns the time after which a unit that runs on this host is reported as stray. Returns nil if
+-- it may run here, because this node holds the group or has kept it (see service.holder).
 local function find_stray_delay_ms(group)
   if group.singleton:held() then
     return nil
@@ -98,8 +98,8 @@ local function find_stray_delay_ms(group)
   if not parts.is_kept(group) then
     return STRAY_MS
   end
-  -- A group is kept by a reservation that lasts for ttl_ms. Without a leader, this node would not see it
-  -- expire, and another host may have taken over.
+  -- A group is kept by a reservation that lasts for ttl_ms. Without a leader, this node would not
+  -- see it expire, and another host may have taken over.
   if not mk.raft.status().leader_id then
     return group.singleton.ttl_ms
   end
@@ -147,8 +147,8 @@ local function add_unit_problems(group, problems)
   end
 end
 
--- Clears the problems of the last tenure's cleanup commands once they no longer matter, which is when the
--- addresses have expired and no unit is running.
+-- Clears the problems of the last tenure's cleanup commands once they no longer matter, which is
+-- when the addresses have expired and no unit is running.
 local function clear_settled_cleanup(group)
   local last = group.last_held
   if not last then
@@ -164,7 +164,8 @@ local function clear_settled_cleanup(group)
   group.last_held = nil
 end
 
--- Returns the problems of all groups for mk.health.monitor. Also clears the problems of old cleanup commands.
+-- Returns the problems of all groups for mk.health.monitor. Also clears the problems of old cleanup
+-- commands.
 local function list_problems()
   local problems = {}
   for group in pairs(watched) do
@@ -175,7 +176,8 @@ local function list_problems()
   return problems
 end
 
---- Remembers the lease of a new tenure, so that the problems of its cleanup commands can be cleared later.
+--- Remembers the lease of a new tenure, so that the problems of its cleanup commands can be cleared
+--- later.
 function monitor.track_lease(group, lease)
   group.last_held = { lease = lease, at_ms = mk.time.now_ms() }
 end

@@ -1,12 +1,14 @@
--- An address with `exclusive = false`. Its singleton keeps the holder until the cluster has ended the lease,
--- however long the node is cut off, so the address has a fixed lifetime that the holder keeps renewing.
+-- An address with `exclusive = false`. Its singleton keeps the holder until the cluster has ended
+-- the lease, however long the node is cut off, so the address has a fixed lifetime that the holder
+-- keeps renewing.
 --
--- This module removes the address. A cleanup command cannot do that, because it would also run when the lease
--- has ended but no other node has taken over.
+-- This module removes the address. A cleanup command cannot do that, because it would also run when
+-- the lease has ended but no other node has taken over.
 --
 -- After the end of its lease, the former holder takes three steps:
 --
---   1. It keeps the address until another node holds the singleton, or it is no longer eligible itself.
+--   1. It keeps the address until another node holds the singleton, or it is no longer eligible
+--      itself.
 --   2. It removes the address.
 --   3. It asks the new holder to announce the address to the neighboring hosts again.
 --
@@ -48,7 +50,8 @@ local function remove(vip)
   end
 end
 
--- Asks the other nodes to announce the address if they are its holder. Returns true if one of them is.
+-- Asks the other nodes to announce the address if they are its holder. Returns true if one of them
+-- is.
 local function request_announcement(group)
   local is_held = false
   parts.for_each_host(function(node)
@@ -59,19 +62,21 @@ local function request_announcement(group)
   return is_held
 end
 
--- Returns true if the singleton has no other holder, and this node could take it again. A holder that is
--- found by asking the other nodes also announces the address.
+-- Returns true if the singleton has no other holder, and this node could take it again. A holder
+-- that is found by asking the other nodes also announces the address.
 local function poll_vacancy(group)
   local state = mk.unstable.singleton.state(group.singleton)
   local has_successor = state.holder and state.holder ~= me
   if not state.is_eligible or has_successor then
     return false
   end
-  -- A node that cannot apply its log never sees the new holder, so the other nodes are asked as well.
+  -- A node that cannot apply its log never sees the new holder, so the other nodes are asked as
+  -- well.
   return not request_announcement(group)
 end
 
--- Keeps the address after the end of the lease, for as long as this node may become the holder again.
+-- Keeps the address after the end of the lease, for as long as this node may become the holder
+-- again.
 local function bridge_vacancy(group, vip)
   local lifetime_ms = nonexclusive.lifetime_ms(group)
   while poll_vacancy(group) do
@@ -84,8 +89,8 @@ local function bridge_vacancy(group, vip)
   end
 end
 
--- Takes the three steps above. Until the removal, neighbors can still learn this host's hardware address, so
--- the last announcement must follow it.
+-- Takes the three steps above. Until the removal, neighbors can still learn this host's hardware
+-- address, so the last announcement must follow it.
 local function withdraw(group, vip)
   bridge_vacancy(group, vip)
   remove(vip)
@@ -109,7 +114,8 @@ function nonexclusive.defer_removal(group, held)
     withdraw(group, vip)
   end)
   group.withdrawal = withdrawal
-  -- If the holder stops while its lease is valid, as in a planned move, it removes the address at once.
+  -- If the holder stops while its lease is valid, as in a planned move, it removes the address at
+  -- once.
   mk.task.defer(function()
     if not held:is_valid() then
       return

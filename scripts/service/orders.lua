@@ -1,16 +1,16 @@
 -- Keeps this node's view of the two control records for the maintenance of a service:
 --
 --   service/NAME       The *order* says what the operator wants. `moonkeeper services` writes it.
---   service-pin/NAME   The *pin* names the only node that may run the service while it is unmanaged. The
---                      holder writes it; see service.maintenance.
+--   service-pin/NAME   The *pin* names the only node that may run the service while it is
+--                      unmanaged. The holder writes it; see service.maintenance.
 --
 -- The pin is a record of another kind, so that the permission `operate` does not allow writing it.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local probe = require "service.probe"
 
--- Without its final slash, the prefix of the orders also matches the pins. One watch thus delivers both kinds
--- in the sequence of their commits.
+-- Without its final slash, the prefix of the orders also matches the pins. One watch thus delivers
+-- both kinds in the sequence of their commits.
 local PREFIX = mk.unstable.job.control_key("service", ""):sub(1, -2)
 
 ---@class service.Order
@@ -118,7 +118,8 @@ function orders.has_other_parts(group)
   return orders.is_pinned_here(group) and orders.get_pin(group).parts ~= orders.format_parts(group)
 end
 
---- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node knows them.
+--- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node
+--- knows them.
 function orders.compare(group)
   local key = orders.key(group)
   local pin_key = orders.pin_key(group)
@@ -137,7 +138,8 @@ function orders.find_obstacle(group)
   if orders.has_other_parts(group) then
     return "its parts have changed while it is unmanaged"
   end
-  -- The parts may still be running here although the pin is gone, or this host is just stopping them.
+  -- The parts may still be running here although the pin is gone, or this host is just stopping
+  -- them.
   local is_orphaned = group.may_be_detached and not pin
   if group.is_evicting or is_orphaned then
     return "its unmanaged parts have not stopped"
@@ -150,7 +152,8 @@ function orders.update_idle(group)
   mk.unstable.singleton.set_idle(group.singleton, is_unmanaged and not group.singleton:held())
 end
 
---- Waits until condition() is true, and tests it after each change of a record. `ms` is an optional timeout.
+--- Waits until condition() is true, and tests it after each change of a record. `ms` is an optional
+--- timeout.
 function orders.wait(condition, ms)
   changed:wait_until(condition, ms)
 end

@@ -1,13 +1,14 @@
--- Keeps each part of a group, an address or a unit, on one host. The singleton makes the group exclusive,
--- which leaves two cases:
+-- Keeps each part of a group, an address or a unit, on one host. The singleton makes the group
+-- exclusive, which leaves two cases:
 --
---   * A part can belong to two groups while a new configuration is rolled out. The holder therefore also
---     locks each part.
---   * A part can be a *leftover*, which has survived a crash or has run since before the deployment. Each
---     node stops its leftovers, and the holder of a new group waits until the units among them have stopped.
+--   * A part can belong to two groups while a new configuration is rolled out. The holder therefore
+--     also locks each part.
+--   * A part can be a *leftover*, which has survived a crash or has run since before the
+--     deployment. Each node stops its leftovers, and the holder of a new group waits until the
+--     units among them have stopped.
 --
--- The parts of an unmanaged group are not leftovers, nor are the parts of a group that this node has kept
--- (see service.holder). Unless noted, functions return a true value, or nil and a message.
+-- The parts of an unmanaged group are not leftovers, nor are the parts of a group that this node
+-- has kept (see service.holder). Unless noted, functions return a true value, or nil and a message.
 --
 -- service.group and service.maintenance define the other terms.
 local mk = require "moonkeeper"
@@ -48,9 +49,10 @@ function parts.has_unit(units, unit)
   return parts.covers(units, { unit })
 end
 
--- ---- locks ---------------------------------------------------------------------------------------
+-- ---- locks --------------------------------------------------------------------------------------
 
--- The key of an address is the holder key of its singleton in bundled:vip, so its value is the node's ID.
+-- The key of an address is the holder key of its singleton in bundled:vip, so its value is the
+-- node's ID.
 local function address_key(vip)
   return ("lock/singleton/vip/%s/holder"):format(vip.ip)
 end
@@ -61,9 +63,10 @@ end
 
 local has_read_any_lock = false -- whether may_be_owner() has ever succeeded in reading a lock
 
--- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A read that
--- times out is repeated while there is a leader. A node that has never had a quorum cannot answer even a
--- local read, but it holds no lock either, so a failure counts only after some read has succeeded.
+-- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A
+-- read that times out is repeated while there is a leader. A node that has never had a quorum
+-- cannot answer even a local read, but it holds no lock either, so a failure counts only after some
+-- read has succeeded.
 local function may_be_owner(key, owner)
   repeat
     local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
@@ -92,7 +95,8 @@ function parts.file_name(group)
   return ("service-%s.unmanaged"):format(group.name)
 end
 
--- Returns true if the file of a detached group lists a part of this group, or may have before it was damaged.
+-- Returns true if the file of a detached group lists a part of this group, or may have before it
+-- was damaged.
 local function may_list_part(file, group)
   local text, err = mk.unstable.checked_file.read(file)
   if err then
@@ -106,8 +110,9 @@ local function may_list_part(file, group)
   return false
 end
 
---- Returns a message if a part of the group belongs to another service that is unmanaged on this host. That
---- service may no longer be deployed, so its file counts until a quorum confirms that it is obsolete.
+--- Returns a message if a part of the group belongs to another service that is unmanaged on this
+--- host. That service may no longer be deployed, so its file counts until a quorum confirms that it
+--- is obsolete.
 function parts.find_unmanaged_owner(group)
   for _, file in ipairs(mk.fs.list() or {}) do
     local name = file:match "^service%-(.*)%.unmanaged$"
@@ -130,8 +135,9 @@ function parts.list_kept()
   return mk.unstable.singleton.list_kept "service/"
 end
 
--- Returns true if a unit of the group is a mount for which another service is kept. Such a mount has no lock,
--- but is in use until that service resumes, or until its lease unit has retried the unmount.
+-- Returns true if a unit of the group is a mount for which another service is kept. Such a mount
+-- has no lock, but is in use until that service resumes, or until its lease unit has retried the
+-- unmount.
 local function has_kept_mount(group)
   if not group.has_units or parts.is_kept(group) then
     return false
@@ -146,8 +152,8 @@ local function has_kept_mount(group)
   return false
 end
 
--- Tries once to take all locks. Returns the results of mk.kv.txn, which reports a conflict if a lock is in
--- use or the orders have changed.
+-- Tries once to take all locks. Returns the results of mk.kv.txn, which reports a conflict if a
+-- lock is in use or the orders have changed.
 local function try_lock(group, held, locks)
   local ops = {}
   local compare = orders.compare(group)
@@ -165,8 +171,8 @@ local function try_lock(group, held, locks)
 end
 
 --- Locks all parts under the singleton's lease, except the parts pinned to this host, and calls
---- on_wait() whenever one is in use. Returns false if the lease must be given up, because the outcome is
---- unknown, a mount has just been kept, or the group is unmanaged elsewhere.
+--- on_wait() whenever one is in use. Returns false if the lease must be given up, because the
+--- outcome is unknown, a mount has just been kept, or the group is unmanaged elsewhere.
 function parts.lock(group, held, on_wait)
   local locks = parts.list_locks(group)
   if locks[held.key] then
@@ -216,7 +222,7 @@ function parts.wait_unlocked(part, timeout_ms)
   return nil, "another node may still be running it"
 end
 
--- ---- leftovers -----------------------------------------------------------------------------------
+-- ---- leftovers ----------------------------------------------------------------------------------
 
 --- Removes an address from this host, unless another app on this node is maintaining it. Sets
 --- vip.static_cidr if it had no lifetime.
@@ -250,7 +256,8 @@ function parts.remove_stale_address(vip, group)
   return interface.remove(vip)
 end
 
--- Returns true if one of the units or the lease unit is running. `states` is a result of systemd.observe().
+-- Returns true if one of the units or the lease unit is running. `states` is a result of
+-- systemd.observe().
 local function is_any_running(states)
   for _, state in ipairs(states) do
     if systemd.is_running(state) then
@@ -260,8 +267,8 @@ local function is_any_running(states)
   return systemd.is_running(states.lease)
 end
 
--- Returns a true value if systemd.stop() has succeeded. The next holder may be waiting, so a command that
--- hangs is canceled once the units have stopped.
+-- Returns a true value if systemd.stop() has succeeded. The next holder may be waiting, so a
+-- command that hangs is canceled once the units have stopped.
 local function stop_gracefully(group)
   local stop = mk.task.spawn(systemd.stop, group, group.stop_ms)
   local observer = mk.task.spawn(function()
@@ -287,8 +294,8 @@ function parts.stop_units(group, states)
   return systemd.stop(group, systemd.KILL_MS) -- also ends the lease unit, and verifies the result
 end
 
---- Stops the group's units on this host, unless they are unmanaged or kept here. Fails if they belong to
---- another service on this node.
+--- Stops the group's units on this host, unless they are unmanaged or kept here. Fails if they
+--- belong to another service on this node.
 function parts.stop_leftover_units(group)
   if group.may_be_detached or parts.is_kept(group) then
     return true
@@ -314,11 +321,12 @@ function parts.stop_leftover_units(group)
   return parts.stop_units(group, states)
 end
 
--- ---- waiting for the leftovers of other nodes ----------------------------------------------------
+-- ---- waiting for the leftovers of other nodes ---------------------------------------------------
 
---- Answers the holders that wait for this node's leftovers. find_group(name) returns one of this node's
---- groups, or nil. The answer is "unknown" if there is no such group, "stopping" while the holder must wait,
---- and then the units that this node has tried to stop. They lack a new unit until the rollout arrives here.
+--- Answers the holders that wait for this node's leftovers. find_group(name) returns one of this
+--- node's groups, or nil. The answer is "unknown" if there is no such group, "stopping" while the
+--- holder must wait, and then the units that this node has tried to stop. They lack a new unit
+--- until the rollout arrives here.
 function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
@@ -342,7 +350,8 @@ function parts.is_rolling_out(group)
   return age_ms(group) < ROLLOUT_MS
 end
 
--- Returns true until every node has had the time to see the group, and to stop or kill its leftovers.
+-- Returns true until every node has had the time to see the group, and to stop or kill its
+-- leftovers.
 local function may_have_leftovers(group)
   return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS
 end
@@ -355,7 +364,8 @@ local function lacks_units(answer, group)
   return answer == "unknown"
 end
 
--- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
+-- Waits while the node is stopping its leftovers, or is about to get the version that makes it do
+-- so.
 -- The wait ends in any case once may_have_leftovers() is false.
 --
 --   Answer                      The wait continues
@@ -398,7 +408,8 @@ local function is_available_host(member, includes_offline)
   return (member.online or includes_offline) and not mk.unstable.job.is_witness(member.id)
 end
 
---- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
+--- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the
+--- app.
 ---@param includes_offline boolean? Whether to call fn for the offline members too.
 function parts.for_each_host(fn, includes_offline)
   -- math.huge is the limit on concurrent calls.
@@ -409,11 +420,12 @@ function parts.for_each_host(fn, includes_offline)
   end)
 end
 
---- Waits until the other reachable nodes have tried to stop their leftover units, if the group is new.
+--- Waits until the other reachable nodes have tried to stop their leftover units, if the group is
+--- new.
 --- During a trial, that includes the nodes that do not have the group yet.
 function parts.wait_for_leftovers(group)
-  -- When all nodes start together, one can be stopping its leftovers before it counts as online. Later,
-  -- asking an offline node would only delay the failover from it.
+  -- When all nodes start together, one can be stopping its leftovers before it counts as online.
+  -- Later, asking an offline node would only delay the failover from it.
   local includes_offline = parts.is_rolling_out(group)
   parts.for_each_host(function(node)
     if node ~= me then

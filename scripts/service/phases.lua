@@ -1,5 +1,5 @@
--- The phases of a group on its holder (see service.holder). group.phase keeps its value when a tenure ends,
--- which can happen in any phase, and each tenure begins with "starting".
+-- The phases of a group on its holder (see service.holder). group.phase keeps its value when a
+-- tenure ends, which can happen in any phase, and each tenure begins with "starting".
 local mk = require "moonkeeper"
 
 -- For each phase, the phases that can follow it, and when they do.
@@ -37,8 +37,9 @@ local TRANSITIONS = {
 
 local phases = {}
 
---- Sets group.phase, which may already have that value. A transition that is not in the table is a bug. It
---- raises an error only in simulation, because that would stop a service that may be working.
+--- Sets group.phase, which may already have that value. A transition that is not in the table is a
+--- bug. It raises an error only in simulation, because that would stop a service that may be
+--- working.
 function phases.set(group, phase)
   local previous = group.phase or "none"
   if phase ~= previous and not TRANSITIONS[previous][phase] then

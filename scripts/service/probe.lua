@@ -1,4 +1,5 @@
--- Declares and runs the setting `check`. An *entry* is the address, service or worker that has the setting.
+-- Declares and runs the setting `check`. An *entry* is the address, service or worker that has the
+-- setting.
 -- A check passes if its URL answers with a status of 2xx or 3xx, or if its program exits with 0.
 local mk = require "moonkeeper"
 local run = require "service.command"
@@ -96,8 +97,8 @@ local function measure_pause_ms(due_ms)
   return math.max(0, mk.time.now_ms() - due_ms)
 end
 
---- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil. The second
---- result is the time for which the node was paused, which must not count toward a warmup.
+--- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil. The
+--- second result is the time for which the node was paused, which must not count toward a warmup.
 function probe.find_failure(entry)
   local due_ms = mk.time.now_ms() + entry.interval_ms
   local passed, reason = mk.task.with_timeout(entry.interval_ms, probe.run, entry)
@@ -117,9 +118,9 @@ function probe.wait(next_ms)
   return measure_pause_ms(due_ms)
 end
 
---- Calls attempt(entry) about once a second until it passes, so that a long interval does not delay work that
---- is starting. These extra attempts end at until_ms, and never postpone the regular check at next_ms.
---- Returns whether one has passed, and the time for which the node was paused.
+--- Calls attempt(entry) about once a second until it passes, so that a long interval does not delay
+--- work that is starting. These extra attempts end at until_ms, and never postpone the regular
+--- check at next_ms. Returns whether one has passed, and the time for which the node was paused.
 function probe.retry(entry, attempt, next_ms, until_ms)
   local paused_ms = 0
   while true do

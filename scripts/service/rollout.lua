@@ -2,17 +2,20 @@
 --
 -- Each *entry* of the setting `services` describes one group (see service.group).
 --
--- When a version arrives or is rolled back, the *reconciler* (mk.config.reconcile) stops and creates groups
--- to match the entries. After listen() at the app's start, each node calls this module in three stages:
+-- When a version arrives or is rolled back, the *reconciler* (mk.config.reconcile) stops and
+-- creates groups to match the entries. After listen() at the app's start, each node calls this
+-- module in three stages:
 --
 --   1. validate(), before the reconciler changes any group. Every host checks the changed entries.
---   2. admit(), before a new group stops units that ran without moonkeeper. Every host checks all of its
---      groups. This also covers the first deployment of the app, and settings that differ between hosts.
---   3. restore(), whenever a group is removed or inspects its host. If the version has been rejected, this
---      brings back those units, and the *static* addresses, which the host had without moonkeeper.
+--   2. admit(), before a new group stops units that ran without moonkeeper. Every host checks all
+--      of its groups. This also covers the first deployment of the app, and settings that differ
+--      between hosts.
+--   3. restore(), whenever a group is removed or inspects its host. If the version has been
+--      rejected, this brings back those units, and the *static* addresses, which the host had
+--      without moonkeeper.
 --
--- A holder locks its units and then calls wait_if_rejected(), whereas stage 3 follows the rejection and waits
--- until the units are unlocked. A restored unit therefore never overlaps a holder.
+-- A holder locks its units and then calls wait_if_rejected(), whereas stage 3 follows the rejection
+-- and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
 local mk = require "moonkeeper"
 local check = require "service.check"
 local interface = require "service.interface"
@@ -44,8 +47,8 @@ local is_validating = false -- The app already has the next version, but the gro
 
 local adopted = {} ---@type service.AdoptedPart[] for stage 3, in start order
 
---- Returns true if the cluster has rejected the version, and retries until that is known. An app that is not
---- deployed has no version, and is never rejected.
+--- Returns true if the cluster has rejected the version, and retries until that is known. An app
+--- that is not deployed has no version, and is never rejected.
 function rollout.is_rejected(version)
   while version and mk.info().app_version do
     local rejected, err = mk.unstable.health.is_rejected(version)
@@ -57,8 +60,8 @@ function rollout.is_rejected(version)
   return false
 end
 
--- Returns the current trial, unless it was started with --trial 0. In that case, a host that cannot run a
--- group only reports a warning.
+-- Returns the current trial, unless it was started with --trial 0. In that case, a host that cannot
+-- run a group only reports a warning.
 local function find_strict_trial()
   local trial = mk.health.trial()
   if trial and trial.period_ms > 0 then
@@ -88,8 +91,9 @@ function rollout.reject_if_new(group, reason)
   end
 end
 
---- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels the task,
---- but a group can also be part of both versions. In that case, it then belongs to the restored version.
+--- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels
+--- the task, but a group can also be part of both versions. In that case, it then belongs to the
+--- restored version.
 function rollout.wait_if_rejected(group)
   if not rollout.is_rejected(group.version) then
     return
@@ -97,19 +101,21 @@ function rollout.wait_if_rejected(group)
   while is_validating or mk.info().app_version == group.version do
     mk.task.sleep(POLL_MS)
   end
-  -- The reconciler stops the obsolete groups in other tasks, which need a moment to cancel this one.
+  -- The reconciler stops the obsolete groups in other tasks, which need a moment to cancel this
+  -- one.
   mk.task.sleep(POLL_MS)
   rollout.record_version(group)
 end
 
--- ---- stage 1: checking the entries -----------------------------------------------------------------
+-- ---- stage 1: checking the entries --------------------------------------------------------------
 
 -- Returns true if the `nodes` and `labels` of an entry allow the node.
 local function is_placed_on(entry, node)
   return mk.unstable.job.allows({ nodes = entry.nodes, labels = entry.labels }, node)
 end
 
--- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or false.
+-- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or
+-- false.
 local function find_objection(entries)
   for _, entry in ipairs(entries) do
     if is_placed_on(entry, me) then
@@ -123,9 +129,10 @@ local function find_objection(entries)
   return false
 end
 
--- Raises an error if the entries change the parts of a group that an operator has left unmanaged, because
--- nothing would ever stop a part that is taken out. Such a group has a *pin*, a record of the parts that it
--- had at that time. A group that already differs from its pin is exempt, so that it can change back.
+-- Raises an error if the entries change the parts of a group that an operator has left unmanaged,
+-- because nothing would ever stop a part that is taken out. Such a group has a *pin*, a record of
+-- the parts that it had at that time. A group that already differs from its pin is exempt, so that
+-- it can change back.
 local function validate_unmanaged(entries)
   local listed = {}
   for _, entry in ipairs(entries) do
@@ -150,8 +157,8 @@ local function has_new_parts(entry)
   return not group or format_parts(group) ~= format_parts(entry)
 end
 
--- Raises an error if a host objects to an entry whose parts have changed. A host that does not answer has no
--- objection.
+-- Raises an error if a host objects to an entry whose parts have changed. A host that does not
+-- answer has no objection.
 local function validate_changes(entries)
   validate_unmanaged(entries)
   local changed = {}
@@ -165,7 +172,8 @@ local function validate_changes(entries)
   end
   local reason
   parts.for_each_host(function(node)
-    -- If the settings refer to files or variables of this host, their values do not apply to other hosts.
+    -- If the settings refer to files or variables of this host, their values do not apply to other
+    -- hosts.
     if node == me or not mk.unstable.config.has_secrets() then
       reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
@@ -186,8 +194,8 @@ local function collect_managed_units()
   return managed
 end
 
---- Raises an error if the entries of a version on trial cannot run on some host. Otherwise, remembers them
---- and the present units for validate_stop() and admit().
+--- Raises an error if the entries of a version on trial cannot run on some host. Otherwise,
+--- remembers them and the present units for validate_stop() and admit().
 function rollout.validate(entries)
   is_validating = true
   local ok, err = pcall(validate_changes, entries)
@@ -202,9 +210,9 @@ function rollout.validate(entries)
   previous_units = collect_managed_units()
 end
 
--- Returns this app's *kept* services by name: the services that stay on a node after a failed unmount (see
--- service.holder). Each has that `node`, and its mounts in `remains`. Every node judges a version by all of
--- them, because the node that has kept a service may be restarting.
+-- Returns this app's *kept* services by name: the services that stay on a node after a failed
+-- unmount (see service.holder). Each has that `node`, and its mounts in `remains`. Every node
+-- judges a version by all of them, because the node that has kept a service may be restarting.
 local function list_own_kept()
   local own = {}
   for name, kept in pairs(parts.list_kept()) do
@@ -219,22 +227,24 @@ local function describe_failed_stop(name, node, mount)
   return ("cannot stop the service %s on %s: %s has not stopped"):format(name, node, mount)
 end
 
--- Returns an error message unless `entry`, which may be nil, places a kept service on its host with all its
--- mounts. This also applies to a deployment with --trial 0.
+-- Returns an error message unless `entry`, which may be nil, places a kept service on its host with
+-- all its mounts. This also applies to a deployment with --trial 0.
 local function find_abandoned_mount(name, kept, entry)
   local units = {}
   if entry and is_placed_on(entry, kept.node) then
     units = entry.units or {}
   end
-  for i = #kept.remains, 1, -1 do -- Units stop in reverse order, so the stop has failed at the last mount.
+  -- Units stop in reverse order, so the stop has failed at the last mount.
+  for i = #kept.remains, 1, -1 do
     if not parts.has_unit(units, kept.remains[i]) then
       return describe_failed_stop(name, kept.node, kept.remains[i])
     end
   end
 end
 
---- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
---- start it on that host with its mounts. The reconciler then restores the previous entries.
+--- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not
+--- going to start it on that host with its mounts. The reconciler then restores the previous
+--- entries.
 function rollout.validate_stop(group)
   local kept = group.has_units and list_own_kept()[group.name]
   local reason = kept and find_abandoned_mount(group.name, kept, next_entries[group.name])
@@ -243,10 +253,10 @@ function rollout.validate_stop(group)
   end
 end
 
--- ---- stage 2: admitting a new group ----------------------------------------------------------------
+-- ---- stage 2: admitting a new group -------------------------------------------------------------
 
--- Answers VERDICT_TOPIC. Returns true once this host has validated all of its groups, and has the group
--- `wanted`, which is { name, units }. The latter shows that the new version has arrived here.
+-- Answers VERDICT_TOPIC. Returns true once this host has validated all of its groups, and has the
+-- group `wanted`, which is { name, units }. The latter shows that the new version has arrived here.
 local function are_all_valid(wanted)
   for _, group in pairs(groups) do
     if group.has_units and not group.is_valid then
@@ -256,8 +266,8 @@ local function are_all_valid(wanted)
   return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted.units)
 end
 
--- Waits until every online host has validated the version. Gives up when parts.is_rolling_out() turns false,
--- which is when the group has existed for long enough to have reached all nodes.
+-- Waits until every online host has validated the version. Gives up when parts.is_rolling_out()
+-- turns false, which is when the group has existed for long enough to have reached all nodes.
 local function wait_for_verdicts(group)
   local wanted = { name = group.name, units = group.units }
   parts.for_each_host(function(node)
@@ -278,8 +288,9 @@ local function is_new_unit(unit, trial)
   return previous_units ~= nil and not previous_units[unit]
 end
 
--- Remembers the parts that stage 3 may have to restore. If a unit has been running without moonkeeper, waits
--- for the other hosts to validate the version. `states` is nil if the units were not observed.
+-- Remembers the parts that stage 3 may have to restore. If a unit has been running without
+-- moonkeeper, waits for the other hosts to validate the version. `states` is nil if the units were
+-- not observed.
 local function adopt_parts(group, trial, states)
   for _, vip in ipairs(group.addresses) do
     table.insert(adopted, { vip = vip, group = group, version = trial.version })
@@ -306,8 +317,8 @@ local function reject_if_unusable(group, states)
   end
 end
 
--- Applies the rule of validate_stop() to a version that has restarted the app. A kept service that is no
--- longer configured has no group to check it, so every group does.
+-- Applies the rule of validate_stop() to a version that has restarted the app. A kept service that
+-- is no longer configured has no group to check it, so every group does.
 local function reject_if_abandoned(group, trial)
   local kept = list_own_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
@@ -320,8 +331,8 @@ local function reject_if_abandoned(group, trial)
   end
 end
 
---- Rejects the version on trial, even with --trial 0, if this host has kept the group and is unhealthy for
---- it. Runs until the group is no longer kept or the trial ends.
+--- Rejects the version on trial, even with --trial 0, if this host has kept the group and is
+--- unhealthy for it. Runs until the group is no longer kept or the trial ends.
 function rollout.watch_kept(group)
   while parts.is_kept(group) do
     local trial = mk.health.trial()
@@ -338,8 +349,9 @@ function rollout.watch_kept(group)
   end
 end
 
--- Returns a message, which extends the trial, while a service that this host has kept is not eligible here.
--- The wait is limited, because the reservation of a service that the host does not claim expires.
+-- Returns a message, which extends the trial, while a service that this host has kept is not
+-- eligible here. The wait is limited, because the reservation of a service that the host does not
+-- claim expires.
 local function find_ineligible_service()
   local kept = list_own_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
@@ -350,8 +362,9 @@ local function find_ineligible_service()
   end
 end
 
---- Returns when a group that has just been created may stop its parts on this host. Rejects the version on
---- trial if the group cannot run here. `is_permitted` tells whether the group's placement allows this host.
+--- Returns when a group that has just been created may stop its parts on this host. Rejects the
+--- version on trial if the group cannot run here. `is_permitted` tells whether the group's
+--- placement allows this host.
 function rollout.admit(group, is_permitted)
   local trial = mk.health.trial()
   if trial and group.kind.has_units then
@@ -372,14 +385,14 @@ function rollout.admit(group, is_permitted)
   rollout.wait_if_rejected(group) -- Another host may have rejected the version in the meantime.
 end
 
--- ---- stage 3: restoring the parts ------------------------------------------------------------------
+-- ---- stage 3: restoring the parts ---------------------------------------------------------------
 
 local function get_name(part)
   return part.unit or part.vip.ip
 end
 
--- Returns true if the host had the part without moonkeeper. A unit is adopted only in that case, whereas an
--- address counts once service.parts has found it on the host without a lifetime.
+-- Returns true if the host had the part without moonkeeper. A unit is adopted only in that case,
+-- whereas an address counts once service.parts has found it on the host without a lifetime.
 local function was_running(part)
   return part.unit ~= nil or part.vip.static_cidr ~= nil
 end
@@ -445,8 +458,8 @@ local function take_released_parts()
   return released
 end
 
---- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
---- units, the drop-in files that let them start only on a holder, must have been removed.
+--- Restores the parts that a rejected version has stopped and that no group has anymore. The guards
+--- of the units, the drop-in files that let them start only on a holder, must have been removed.
 function rollout.restore()
   for _, part in ipairs(take_released_parts()) do
     if was_running(part) and rollout.is_rejected(part.version) then
@@ -455,8 +468,8 @@ function rollout.restore()
   end
 end
 
---- Answers other nodes and the trial. `by_name` is the table in which the caller maintains this node's
---- groups.
+--- Answers other nodes and the trial. `by_name` is the table in which the caller maintains this
+--- node's groups.
 function rollout.listen(by_name)
   groups = by_name
   mk.cluster.handle(VALIDATE_TOPIC, find_objection)

@@ -1,11 +1,11 @@
--- The rules for the settings that bundled:service and bundled:vip share. An `entry` has the settings of one
--- group; see service.group.
+-- The rules for the settings that bundled:service and bundled:vip share. An `entry` has the
+-- settings of one group; see service.group.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local probe = require "service.probe"
 
--- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
--- the minimums are higher than the minimums of mk.singleton.
+-- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease
+-- does, so the minimums are higher than the minimums of mk.singleton.
 local TTL_MIN_MS = mk.lease.scale(4000)
 local UNITS_TTL_MIN_MS = mk.lease.scale(6000)
 local NONEXCLUSIVE_TTL_MIN_MS = 1000
@@ -55,8 +55,8 @@ function schema.find_ttl_error(entry)
   )
 end
 
---- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of
---- the list has the fields `addresses` and `units`, both optional.
+--- Returns an error message if two groups, or two parts of one, have the same address or unit. An
+--- element of the list has the fields `addresses` and `units`, both optional.
 function schema.find_duplicate(entries)
   local first = {} -- by part, the position of the first element that has it
   for i, entry in ipairs(entries) do

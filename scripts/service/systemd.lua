@@ -1,20 +1,23 @@
--- Commands that inspect, start and stop the units of a group. They run as root. Unless noted, functions
--- return a true value, or nil and a message.
+-- Commands that inspect, start and stop the units of a group. They run as root. Unless noted,
+-- functions return a true value, or nil and a message.
 --
--- While a node holds a group, a transient unit, the lease unit, represents the lease in systemd. Its main
--- process only sleeps, and the holder resets its watchdog timer after each lease renewal. When the lease unit
--- ends for any reason, systemd kills the units. No process of moonkeeper is involved in that.
+-- While a node holds a group, a transient unit, the lease unit, represents the lease in systemd.
+-- Its main process only sleeps, and the holder resets its watchdog timer after each lease renewal.
+-- When the lease unit ends for any reason, systemd kills the units. No process of moonkeeper is
+-- involved in that.
 --
--- The lease unit has one runtime directory for each unit, the unit's permit, without which the unit cannot
--- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
+-- The lease unit has one runtime directory for each unit, the unit's permit, without which the unit
+-- cannot start (service.guards). Every stop first removes the permits, so that nothing starts a
+-- unit behind it.
 --
--- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
--- After a failed unmount, a second marker can disable only the cleanup command; see skip_cleanup().
+-- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill
+-- script. After a failed unmount, a second marker can disable only the cleanup command; see
+-- skip_cleanup().
 --
 -- service.group and service.maintenance define the other terms.
 --
--- The units can end in three ways: by stop(), by the cleanup command of defer_stop(), which does the same
--- even if the node has died, or by the kill script, which kill() and the lease unit run.
+-- The units can end in three ways: by stop(), by the cleanup command of defer_stop(), which does
+-- the same even if the node has died, or by the kill script, which kill() and the lease unit run.
 local mk = require "moonkeeper"
 local coprocess = require "service.coprocess"
 local run = require "service.command"
@@ -29,9 +32,9 @@ local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 
 -- Stops the units in its arguments gracefully and in order. $0 is the lease unit.
 --
--- During a shutdown, systemd has queued stop jobs that wait for the node to exit, so their order must be
--- ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has given up on a
--- process, so only the states of the units prove that they have stopped.
+-- During a shutdown, systemd has queued stop jobs that wait for the node to exit, so their order
+-- must be ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has
+-- given up on a process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
 have_stopped() {
   states=$(systemctl show --property=ActiveState,ControlGroup,Job "$@") || exit
@@ -52,8 +55,8 @@ set -- "$0" "$@"
 ]]
 local VERIFY_LINE = [[have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
 
--- $0 is the lease unit, and the arguments are the permits. The lease unit removes them when it ends, so it is
--- checked after their creation.
+-- $0 is the lease unit, and the arguments are the permits. The lease unit removes them when it
+-- ends, so it is checked after their creation.
 local PERMIT_SCRIPT = [[
 mkdir -p "$@" || exit
 systemctl is-active "$0" || { rm -df "$@"; exit 1; }]]
@@ -64,7 +67,8 @@ local DETACH_SCRIPT = [[
 systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] || exit
 mkdir -p "$@"]]
 
--- $0 is the lease unit, and $1 is the marker that disables its kill script, which may already be running.
+-- $0 is the lease unit, and $1 is the marker that disables its kill script, which may already be
+-- running.
 local DISCARD_SCRIPT = [[
 # Discard the lease unit
 touch "$1" || exit
@@ -151,7 +155,7 @@ local function reverse(list)
   return reversed
 end
 
--- ---- observing ------------------------------------------------------------------------------------
+-- ---- observing ----------------------------------------------------------------------------------
 
 ---@class service.UnitState Properties of a unit; see org.freedesktop.systemd1(5).
 ---@field Id string
@@ -168,7 +172,8 @@ end
 ---@field Job string Empty unless systemd has a job for the unit.
 ---@field NRestarts string? Automatic restarts since the last requested start.
 
---- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
+--- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in
+--- `lease`.
 function systemd.observe(group)
   local argv = {
     "systemctl",
@@ -199,8 +204,8 @@ function systemd.observe(group)
   return states
 end
 
---- Returns true if the group's units and the lease unit are all active, and nil after a timeout. This
---- costs far less than observe().
+--- Returns true if the group's units and the lease unit are all active, and nil after a timeout.
+--- This costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
   local output, _, has_timed_out = run_quick("`systemctl is-active`", argv)
@@ -210,8 +215,9 @@ function systemd.are_all_active(group)
   return output == ("active\n"):rep(#group.units + 1)
 end
 
---- Returns a value that changes when any unit begins to run commands or has stopped, or nil. systemd has a
---- link in this directory for each such unit. That is not a documented interface, so it is only a hint.
+--- Returns a value that changes when any unit begins to run commands or has stopped, or nil.
+--- systemd has a link in this directory for each such unit. That is not a documented interface, so
+--- it is only a hint.
 function systemd.get_change_stamp()
   local info = mk.fs.stat "/run/systemd/units"
   return info and info.modified_ms
@@ -229,17 +235,19 @@ function systemd.is_active(state)
   return ACTIVE_STATES[state.ActiveState] == true
 end
 
---- Returns true while systemd carries out a request for the unit, as opposed to a restart after a crash.
+--- Returns true while systemd carries out a request for the unit, as opposed to a restart after a
+--- crash.
 function systemd.is_changing(state)
   local restarts = state.NRestarts or "0"
   local has_crashed = state.ActiveState == "activating" and restarts ~= "0"
   return state.Job ~= "" and not has_crashed
 end
 
--- ---- stopping and killing -------------------------------------------------------------------------
+-- ---- stopping and killing -----------------------------------------------------------------------
 
--- Returns the command that removes the permits, stops the units and verifies that they have stopped. With
--- opts.is_cleanup, either marker disables it. With opts.keeps_lease, it leaves the lease unit running.
+-- Returns the command that removes the permits, stops the units and verifies that they have
+-- stopped. With opts.is_cleanup, either marker disables it. With opts.keeps_lease, it leaves the
+-- lease unit running.
 local function stop_command(group, opts)
   local conditions = ""
   if opts.is_cleanup then
@@ -258,8 +266,8 @@ local function stop_command(group, opts)
   return append({ "sh", "-c", script, lease_unit(group) }, reverse(group.units))
 end
 
---- Registers the graceful stop of the units as a cleanup command. It is retried until the units have stopped
---- or the lease unit has killed them. Raises an error on failure.
+--- Registers the graceful stop of the units as a cleanup command. It is retried until the units
+--- have stopped or the lease unit has killed them. Raises an error on failure.
 function systemd.defer_stop(group)
   mk.exec.defer(
     stop_command(group, { is_cleanup = true }),
@@ -267,22 +275,24 @@ function systemd.defer_stop(group)
   )
 end
 
---- Makes the command of defer_stop() succeed without an effect, until start_lease() is called again. The
---- lease unit remains, and makes a last attempt to stop the units when it expires.
+--- Makes the command of defer_stop() succeed without an effect, until start_lease() is called
+--- again. The lease unit remains, and makes a last attempt to stop the units when it expires.
 function systemd.skip_cleanup(group)
   local path = kept_marker_path(group)
   return run_quick("creating " .. path, { "touch", path })
 end
 
---- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is true.
+--- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is
+--- true.
 function systemd.stop(group, timeout_ms, keeps_lease)
   local argv = stop_command(group, { keeps_lease = keeps_lease })
   local env = { SERVICE_SCRIPT = keeps_lease and "stop-units" or "stop-units-and-lease" }
   return run("stopping the units", argv, { user = USER, env = env, timeout_ms = timeout_ms })
 end
 
---- Verifies that the units have stopped. systemd considers a oneshot service stopped even if its stop command
---- has failed, in which case its effect remains. The result "signal" indicates an interrupted start.
+--- Verifies that the units have stopped. systemd considers a oneshot service stopped even if its
+--- stop command has failed, in which case its effect remains. The result "signal" indicates an
+--- interrupted start.
 function systemd.check_stopped(group)
   local states, err = systemd.observe(group)
   if not states then
@@ -300,9 +310,9 @@ function systemd.check_stopped(group)
   return true
 end
 
---- Returns the mount units that a failed stop has left, or nil. The stop has failed at the last of them. Also
---- returns nil if a unit remains that could be killed. Oneshot services do not count, because those before
---- a mount are stopped only after it.
+--- Returns the mount units that a failed stop has left, or nil. The stop has failed at the last of
+--- them. Also returns nil if a unit remains that could be killed. Oneshot services do not count,
+--- because those before a mount are stopped only after it.
 function systemd.list_remaining_mounts(group)
   local mounts = {}
   for i, state in ipairs(systemd.observe(group) or {}) do
@@ -319,9 +329,9 @@ function systemd.list_remaining_mounts(group)
   return mounts
 end
 
--- The pieces of the kill script, in which UNITS is a placeholder. The stop jobs are queued first, so that
--- systemd does not restart the killed processes. systemd then runs each unit's own stop commands one after
--- another, so the signal is repeated until no process remains.
+-- The pieces of the kill script, in which UNITS is a placeholder. The stop jobs are queued first,
+-- so that systemd does not restart the killed processes. systemd then runs each unit's own stop
+-- commands one after another, so the signal is repeated until no process remains.
 local KILL_LINES = [[
 systemctl stop --job-mode=ignore-dependencies --no-block UNITS
 for i in $(seq 20); do
@@ -338,8 +348,8 @@ systemctl stop --job-mode=ignore-dependencies --no-block UNITS
 timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS
 ]]
 
--- Returns the shell script that kills the units. Mounts and oneshot services have effects that killing does
--- not undo, so they are stopped in order afterward.
+-- Returns the shell script that kills the units. Mounts and oneshot services have effects that
+-- killing does not undo, so they are stopped in order afterward.
 local function build_kill_script(group, states)
   local killed = {}
   local stop_lines = {}
@@ -369,7 +379,7 @@ function systemd.kill(group, states)
   )
 end
 
--- ---- starting, and the lease unit -----------------------------------------------------------------
+-- ---- starting, and the lease unit ---------------------------------------------------------------
 
 --- Verifies that systemd enforces watchdog timers.
 function systemd.check_watchdogs()
@@ -392,8 +402,9 @@ local function starts_after(state, unit)
   return (" " .. state.After .. " "):find(" " .. unit .. " ", 1, true) ~= nil
 end
 
--- Returns the units that the lease unit can be ordered after, so that a reboot stops them after the node. The
--- lease unit starts before the node, so a unit that starts after the node would form an ordering cycle.
+-- Returns the units that the lease unit can be ordered after, so that a reboot stops them after the
+-- node. The lease unit starts before the node, so a unit that starts after the node would form an
+-- ordering cycle.
 local function list_earlier_units(group)
   local units = {}
   for i, state in ipairs(group.states) do
@@ -414,12 +425,14 @@ local function list_lease_properties(group, lifetime_ms)
     "TimeoutStopSec=10s",
     "RuntimeDirectory=" .. join_units(group, permit_name),
     ("ExecStartPre=rm -f %s %s"):format(unmanaged_marker_path(group), kept_marker_path(group)),
-    -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
+    -- The group may have moved back and forth, and such starts must not count toward a unit's start
+    -- limit.
     "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
-    -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
+    -- A reboot stops the node first, so that the node can stop the units in order and hand over the
+    -- group.
     "Before=moonkeeper.service",
-    -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
-    -- transient unit when it reloads its configuration.
+    -- The script is not an argument, because systemd 252 corrupts the special characters in the
+    -- commands of a transient unit when it reloads its configuration.
     "ExecStopPost=-sh",
     "StandardInput=data",
     "StandardInputData="
@@ -495,7 +508,8 @@ function systemd.restore_permits(group)
   return run_with_permits("permitting the start of the units", "permit", PERMIT_SCRIPT, group)
 end
 
---- Makes the lease unit end lifetime_ms after systemd has processed the request, and waits until it has.
+--- Makes the lease unit end lifetime_ms after systemd has processed the request, and waits until it
+--- has.
 --- Root may send notifications on behalf of another process; see sd_pid_notify(3).
 function systemd.extend_lease(pid, lifetime_ms)
   local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }

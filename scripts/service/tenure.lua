@@ -1,4 +1,5 @@
--- Ends a *tenure*, one period as the holder of a group (see service.holder), when one of its steps fails.
+-- Ends a *tenure*, one period as the holder of a group (see service.holder), when one of its steps
+-- fails.
 local mk = require "moonkeeper"
 
 local tenure = {}
@@ -11,7 +12,8 @@ function tenure.give_up(group, reason)
   mk.task.event():wait() -- until the task is canceled
 end
 
---- Takes the results of a step. Returns the first if the step has succeeded, and otherwise gives up.
+--- Takes the results of a step. Returns the first if the step has succeeded, and otherwise gives
+--- up.
 function tenure.check_step(group, result, reason)
   if not result then
     tenure.give_up(group, reason)

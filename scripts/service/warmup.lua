@@ -1,14 +1,16 @@
 -- Decides how long the check of a service without start_ms may fail once its units are active.
 --
--- An *attempt* is one start of the service on one host. A short attempt gives the check group.warmup_ms, and
--- an extended one up to group.start_ms.
+-- An *attempt* is one start of the service on one host. A short attempt gives the check
+-- group.warmup_ms, and an extended one up to group.start_ms.
 --
--- A slow service looks like a broken one, and no other host can try while an attempt lasts. An attempt is
--- therefore extended only if the service cannot return to a working host, and if the key
+-- A slow service looks like a broken one, and no other host can try while an attempt lasts. An
+-- attempt is therefore extended only if the service cannot return to a working host, and if the key
 -- lock/singleton/service/NAME/warmup allows it:
 --
---   absent, or 0   The next attempt during a trial, or on a host that has already failed, is extended.
---   N              N short attempts come first, because the service was fast or an extension did not help.
+--   absent, or 0   The next attempt during a trial, or on a host that has already failed, is
+--                  extended.
+--   N              N short attempts come first, because the service was fast or an extension did
+--                  not help.
 --   "slow"         The last successful attempt needed the extension, so every attempt gets it.
 --
 -- By default, a short attempt has 10 s, and an extended one 90 s, or 30 s during a trial.
@@ -20,8 +22,8 @@ local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the a
 
 local warmup = {}
 
--- Returns true if the service has the setting start_ms. service.group then gives both limits that value,
--- whereas their defaults differ.
+-- Returns true if the service has the setting start_ms. service.group then gives both limits that
+-- value, whereas their defaults differ.
 local function has_explicit_limit(group)
   return group.warmup_ms == group.start_ms
 end
@@ -34,7 +36,8 @@ local function load(group)
   return (mk.kv.get(key_of(group), { read = "local" }))
 end
 
--- Writes the key in the background, because the holder must not wait, and may be canceled right afterward.
+-- Writes the key in the background, because the holder must not wait, and may be canceled right
+-- afterward.
 local function store(group, value)
   mk.task.spawn_daemon(function()
     if value ~= load(group) then
@@ -43,8 +46,8 @@ local function store(group, value)
   end)
 end
 
---- Returns the additional time, which may be 0, for an attempt that has used up group.warmup_ms. Updates the
---- key, so it must be called only once per attempt.
+--- Returns the additional time, which may be 0, for an attempt that has used up group.warmup_ms.
+--- Updates the key, so it must be called only once per attempt.
 function warmup.extend(group)
   if has_explicit_limit(group) then
     return 0
@@ -61,8 +64,9 @@ function warmup.extend(group)
   end
   local trial = mk.health.trial()
   if stored ~= "slow" then
-    -- A trial has only one attempt, so that one is extended. Otherwise, only a host on which the service has
-    -- already failed (is_avoided) extends it. Such a host gets another attempt after all others have failed.
+    -- A trial has only one attempt, so that one is extended. Otherwise, only a host on which the
+    -- service has already failed (is_avoided) extends it. Such a host gets another attempt after
+    -- all others have failed.
     if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then
       return 0
     end

@@ -59,9 +59,10 @@ local function describe_error(task)
   return ""
 end
 
--- ---- submit --------------------------------------------------------------------------------------
+-- ---- submit -------------------------------------------------------------------------------------
 
--- Exits with an error about an unknown name, which suggests the nearest of `names` or else lists them.
+-- Exits with an error about an unknown name, which suggests the nearest of `names` or else lists
+-- them.
 local function fail_unknown(message, name, names)
   local nearest = cli.nearest(name, names)
   local hint = "none are configured"
@@ -107,7 +108,8 @@ local function check_labels(labels)
   end
 end
 
--- Returns the comma-separated values of a flag, or nil. `elements` describes them in the error message.
+-- Returns the comma-separated values of a flag, or nil. `elements` describes them in the error
+-- message.
 local function read_list(flags, name, elements)
   if not flags[name] then
     return nil
@@ -135,7 +137,8 @@ local function read_task(args, flags, is_command)
   local task = {
     exclusive = flags.exclusive,
     key = flags["idempotency-key"],
-    keep = flags.wait, -- Other tasks must not displace the result from the history before it is read.
+    -- Other tasks must not displace the result from the history before it is read.
+    keep = flags.wait,
     nodes = read_list(flags, "nodes", "node IDs"),
     labels = read_list(flags, "labels", "labels"),
     timeout_ms = cli.duration("run-timeout", flags["run-timeout"]),
@@ -215,7 +218,7 @@ local function submit(args, flags, is_command)
   end
 end
 
--- ---- list, show, wait ----------------------------------------------------------------------------
+-- ---- list, show, wait ---------------------------------------------------------------------------
 
 local function to_row(task)
   local kind_and_command = (task.kind or "") .. " " .. table.concat(task.argv or {}, " ")
@@ -234,8 +237,8 @@ local function to_row(task)
   }
 end
 
--- Returns a hint that names the other task queues, or nil if there are none or the user has selected a queue.
--- A user without the permission `observe` sees none.
+-- Returns a hint that names the other task queues, or nil if there are none or the user has
+-- selected a queue. A user without the permission `observe` sees none.
 local function suggest_queues(queue, flags)
   if flags.queue or flags.prefix then
     return nil
@@ -296,10 +299,10 @@ local function wait(args, flags)
   wait_for(open(flags), args[1])
 end
 
--- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
+-- ---- cancel, retry, purge, pause, resume --------------------------------------------------------
 
--- Returns a subcommand that applies spec.command to one task or to a selection. spec.done describes its
--- effect, and the optional spec.default_state applies to a selection without --state.
+-- Returns a subcommand that applies spec.command to one task or to a selection. spec.done describes
+-- its effect, and the optional spec.default_state applies to a selection without --state.
 local function make_task_command(spec)
   return function(args, flags)
     local has_id = args[1] ~= nil
@@ -325,8 +328,8 @@ local function make_task_command(spec)
   end
 end
 
--- Returns a subcommand that applies spec.command to a kind. spec.done and spec.unchanged describe its two
--- possible effects.
+-- Returns a subcommand that applies spec.command to a kind. spec.done and spec.unchanged describe
+-- its two possible effects.
 local function make_kind_command(spec)
   return function(args, flags)
     local reply = open(flags):command(spec.command, { kind = args[1] })
@@ -334,8 +337,8 @@ local function make_kind_command(spec)
   end
 end
 
--- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of its value
--- or false if it takes none, help text, optional short name }.
+-- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of
+-- its value or false if it takes none, help text, optional short name }.
 return {
   synopsis = "tasks ACTION ...",
   about = "Manage the task queue of the bundled tasks script, or the queue of an app.",

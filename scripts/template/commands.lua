@@ -1,4 +1,5 @@
--- moonkeeper template: renders a template in the client, so that it can be tried before it is deployed.
+-- moonkeeper template: renders a template in the client, so that it can be tried before it is
+-- deployed.
 local cli = require "moonkeeper.cli"
 local control_keys = require "moonkeeper.util.control_keys"
 local deploy = require "moonkeeper.cli.apps.deploy"
@@ -31,7 +32,8 @@ local function decode_json(text)
   end
 end
 
--- Reads what template.render reads on a node. `node` is the node to render for, or nil for the contacted one.
+-- Reads what template.render reads on a node. `node` is the node to render for, or nil for the
+-- contacted one.
 ---@return template.Cluster
 local function read_cluster(node)
   local revision = cli.query("kv", "compacted").index -- Only the revision of the reply matters.

@@ -1,5 +1,6 @@
--- The reasons for which an update fails. A reason is a string if the keys, the template or the service are at
--- fault. Any other reason is an object that has its own remedy, and that tostring() converts to its message.
+-- The reasons for which an update fails. A reason is a string if the keys, the template or the
+-- service are at fault. Any other reason is an object that has its own remedy, and that tostring()
+-- converts to its message.
 local DEFAULT_REMEDY = "Correct the keys, the template or the service. "
   .. "To see the result, run moonkeeper template render FILE DESTINATION"
 
@@ -24,7 +25,8 @@ function failure.get_remedy(reason)
   return getmetatable(reason) == Reason and reason.remedy or DEFAULT_REMEDY
 end
 
---- Raises an error if a request to the cluster has failed. `action` completes the phrase "cannot ...".
+--- Raises an error if a request to the cluster has failed. `action` completes the phrase "cannot
+--- ...".
 function failure.check_request(action, err)
   if err then
     error(failure.new(("cannot %s: %s"):format(action, err), failure.CLUSTER))

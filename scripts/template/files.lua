@@ -1,31 +1,33 @@
--- The files of a service on this host. They change as one: after a crash at any point, read() finds a
--- complete set of destinations, and a complete set of last good contents. All functions raise errors.
+-- The files of a service on this host. They change as one: after a crash at any point, read() finds
+-- a complete set of destinations, and a complete set of last good contents. All functions raise
+-- errors.
 --
--- Each file that participates in an update has an *undo file*, .NAME.mk-undo. It is either empty, or has a
--- line "mode=MODE" and the last good text; MODE is empty if there was no file. The undo files define the
--- state:
+-- Each file that participates in an update has an *undo file*, .NAME.mk-undo. It is either empty,
+-- or has a line "mode=MODE" and the last good text; MODE is empty if there was no file. The undo
+-- files define the state:
 --
 --   State      Undo files            Meaning                                          Reached by
 --   settled    none                  The service uses the destinations.               commit()
 --   untried    some, none is empty   The service has not accepted the destinations.   stage()
 --   good       at least one empty    The destinations are good, but need a reload.    restore()
 --
--- A single write therefore moves all files between `untried` and `good`. Release 0.9 reads the undo files
--- too, so their format is fixed. Further facts are *notes*, .NAME.mk-NOTE, which exist only beside an undo
--- file:
+-- A single write therefore moves all files between `untried` and `good`. Release 0.9 reads the undo
+-- files too, so their format is fixed. Further facts are *notes*, .NAME.mk-NOTE, which exist only
+-- beside an undo file:
 --
 --   mixed    Several destinations are being replaced, and may not match each other.
 --   reload   The unit was running when a reload began, and has not been seen running since.
 --   owner    The ownership of the last good file.
---   kept     The hash of a destination that stays untried. If someone replaces that, the edit counts as good.
+--   kept     The hash of a destination that stays untried. If someone replaces that, the edit
+--            counts as good.
 --
--- These hidden files are beside the destination, unless it is *exposed*: root would then obey files that
--- another account can plant. In that case, they are in the node's own directory. Checking their owner would
--- not suffice, because that account can also rename a file of root.
+-- These hidden files are beside the destination, unless it is *exposed*: root would then obey files
+-- that another account can plant. In that case, they are in the node's own directory. Checking
+-- their owner would not suffice, because that account can also rename a file of root.
 --
--- A *destination* is the file that a template produces, and a `set` is a list of template.File. An update
--- calls read(), want() and stage(), and reloads the service. It then calls commit(), or restore() if the
--- reload has failed.
+-- A *destination* is the file that a template produces, and a `set` is a list of template.File. An
+-- update calls read(), want() and stage(), and reloads the service. It then calls commit(), or
+-- restore() if the reload has failed.
 local mk = require "moonkeeper"
 local failure = require "template.failure"
 
@@ -58,16 +60,16 @@ function files.path(spec)
   return (spec.destination:gsub("{node}", { ["{node}"] = mk.info().id }))
 end
 
--- ---- single files --------------------------------------------------------------------------------
+-- ---- single files -------------------------------------------------------------------------------
 
--- Returns the path .NAME.mk-SUFFIX beside the destination. A file there resolves relative includes like the
--- destination, but matches neither * nor *.conf.
+-- Returns the path .NAME.mk-SUFFIX beside the destination. A file there resolves relative includes
+-- like the destination, but matches neither * nor *.conf.
 local function sibling(file, suffix)
   return (file.path:gsub("[^/]+$", ".%0.mk-" .. suffix))
 end
 
--- Returns the result of a file operation, or raises its error. Only a write treats a missing file as an
--- error; any other operation then returns nil.
+-- Returns the result of a file operation, or raises its error. Only a write treats a missing file
+-- as an error; any other operation then returns nil.
 local function check_access(operation, result, err)
   if not err then
     return result
@@ -117,7 +119,8 @@ local function hash(text)
   return mk.hex.encode(mk.crypto.hash("sha256", text or ""))
 end
 
--- Returns true if the setting `owner` or `group` is absent, or agrees with a file's name or numeric ID.
+-- Returns true if the setting `owner` or `group` is absent, or agrees with a file's name or numeric
+-- ID.
 local function matches_id(setting, name, id)
   return setting == nil or setting == name or setting == tostring(id)
 end
@@ -218,7 +221,7 @@ function files.with_temporary(file, fn)
   end)
 end
 
--- ---- sets of files -------------------------------------------------------------------------------
+-- ---- sets of files ------------------------------------------------------------------------------
 
 --- Returns the files that have an undo file, because their update is unfinished.
 ---@return template.File[]
@@ -261,8 +264,9 @@ function files.remove_note(set, name)
   end
 end
 
---- Returns the files that participate in an update: those with a new text, or with an unfinished update. New
---- permissions cause no update, but are part of one, because its reload may depend on them.
+--- Returns the files that participate in an update: those with a new text, or with an unfinished
+--- update. New permissions cause no update, but are part of one, because its reload may depend on
+--- them.
 ---@return template.File[]
 function files.list_pending(set)
   local pending = {}
@@ -281,7 +285,8 @@ function files.list_pending(set)
   return pending
 end
 
--- Installs one version of all files. A crash in between leaves the note `mixed`, which read() repairs.
+-- Installs one version of all files. A crash in between leaves the note `mixed`, which read()
+-- repairs.
 ---@param version "wanted"|"good"
 local function replace_all(set, version)
   files.remove_note(set, "kept")
@@ -294,8 +299,8 @@ local function replace_all(set, version)
   files.remove_note(set, "mixed")
 end
 
--- Enters the state `good`. All saved contents are discarded, because they would become outdated if the app
--- were removed in this state.
+-- Enters the state `good`. All saved contents are discarded, because they would become outdated if
+-- the app were removed in this state.
 local function mark_good(set)
   for _, file in ipairs(set) do
     set_hidden(file, "undo", "")
@@ -312,7 +317,8 @@ function files.stage(set)
   replace_all(set, "wanted")
 end
 
---- Like stage(), for files that may stay untried for a long time. The note `kept` reveals an edit meanwhile.
+--- Like stage(), for files that may stay untried for a long time. The note `kept` reveals an edit
+--- meanwhile.
 function files.keep(set)
   files.stage(set)
   for _, file in ipairs(set) do
@@ -345,8 +351,8 @@ end
 
 --- Records that the service has accepted the destinations.
 function files.commit(set)
-  -- If only some of the saved contents survived a crash, a later restore() would mix two versions. The first
-  -- undo file invalidates them all, and is removed last.
+  -- If only some of the saved contents survived a crash, a later restore() would mix two versions.
+  -- The first undo file invalidates them all, and is removed last.
   if #set > 1 then
     set_hidden(set[1], "undo", "")
   end
@@ -358,8 +364,8 @@ function files.commit(set)
   end
 end
 
---- Returns the files of the templates, which want their present contents. First repairs what a crash has left
---- between two states.
+--- Returns the files of the templates, which want their present contents. First repairs what a
+--- crash has left between two states.
 ---@param specs template.Spec[]
 ---@return template.File[]
 function files.read(specs)

@@ -1,10 +1,11 @@
--- The template language: text with embedded Lua. A template is translated into one chunk, in which its text
--- appears as string literals. Values only ever pass through write(), so they are never evaluated.
+-- The template language: text with embedded Lua. A template is translated into one chunk, in which
+-- its text appears as string literals. Values only ever pass through write(), so they are never
+-- evaluated.
 --
 --   <% code %>   <%= expression %>   <%# comment %>   <%% for a literal <%
 local language = {}
 
--- ---- translation ---------------------------------------------------------------------------------
+-- ---- translation --------------------------------------------------------------------------------
 
 local function count_newlines(text)
   return select(2, text:gsub("\n", ""))
@@ -21,11 +22,11 @@ local function translate_tag(kind, code)
   return code
 end
 
--- Parses the tag whose "<%" is at `open`, and whose "%>" is at `close`. Returns its code, the number of
--- blanks before it that disappear, and the last position of the source that it takes.
+-- Parses the tag whose "<%" is at `open`, and whose "%>" is at `close`. Returns its code, the
+-- number of blanks before it that disappear, and the last position of the source that it takes.
 --
--- A tag that inserts nothing and is alone on its line disappears with that line. Any tag that ends in "-%>"
--- takes the following line break with it.
+-- A tag that inserts nothing and is alone on its line disappears with that line. Any tag that ends
+-- in "-%>" takes the following line break with it.
 local function parse_tag(source, preceding_text, kind, open, close)
   local code, dash = source:sub(open + #"<%" + #kind, close - 1):match "^(.-)(%-?)$"
   local last = close + 1
@@ -45,8 +46,8 @@ local function parse_tag(source, preceding_text, kind, open, close)
   return code, 0, last
 end
 
--- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an unclosed
--- tag.
+-- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an
+-- unclosed tag.
 -- For example, `port <%= n %>` becomes the statements `__write("port ");` and `__write((n));`.
 local function translate(source)
   local statements = {}
@@ -57,7 +58,8 @@ local function translate(source)
   local function add(statement, last)
     local source_newlines = count_newlines(source:sub(at, last))
     statements[#statements + 1] = statement
-    -- A statement can have more lines than its source. The extra ones map to the last line of the source.
+    -- A statement can have more lines than its source. The extra ones map to the last line of the
+    -- source.
     for i = 0, count_newlines(statement) do
       lines[#lines + 1] = line + math.min(i, source_newlines)
     end
@@ -90,9 +92,10 @@ local function translate(source)
   return "local _ENV, __write = ...; " .. table.concat(statements, "\n"), lines
 end
 
--- ---- environment ---------------------------------------------------------------------------------
+-- ---- environment --------------------------------------------------------------------------------
 
--- The order of Lua's own `pairs` differs between processes, which would cause a reload after each restart.
+-- The order of Lua's own `pairs` differs between processes, which would cause a reload after each
+-- restart.
 local function sorted_pairs(map)
   if type(map) ~= "table" then
     error("pairs expects a table, got " .. type(map), 2)
@@ -139,8 +142,8 @@ local function copy(value)
   return result
 end
 
--- Returns the globals for one rendering, none of which reads a clock or has an effect. The standard libraries
--- are copied, so that a template cannot change them for later renderings.
+-- Returns the globals for one rendering, none of which reads a clock or has an effect. The standard
+-- libraries are copied, so that a template cannot change them for later renderings.
 local function new_environment(variables)
   local env = copy(STANDARD)
   env.math.random = nil
@@ -155,13 +158,14 @@ local function new_environment(variables)
   })
 end
 
--- ---- rendering -----------------------------------------------------------------------------------
+-- ---- rendering ----------------------------------------------------------------------------------
 
 local BYTES_MAX = 4000000 -- With the header of the undo file, it must fit the 4 MiB of mk.fs.
 local PRINTABLE = { string = true, number = true, boolean = true }
 
--- The message handler of a rendering. Errors from `assert` and from libraries lack a position, so it prefixes
--- them with the template's innermost one in the traceback, where each frame begins with a tab.
+-- The message handler of a rendering. Errors from `assert` and from libraries lack a position, so
+-- it prefixes them with the template's innermost one in the traceback, where each frame begins with
+-- a tab.
 local function locate(err)
   local message = tostring(err)
   local trace = debug.traceback()
@@ -171,8 +175,8 @@ local function locate(err)
   return (trace:match "\ttemplate:%d+: " or ""):sub(2) .. message
 end
 
---- Returns a function that renders the source with a table of global variables. Both functions return nil and
---- a message that names the template's line on failure.
+--- Returns a function that renders the source with a table of global variables. Both functions
+--- return nil and a message that names the template's line on failure.
 function language.compile(source)
   local is_closed, code, lines = pcall(translate, source)
   if not is_closed then
@@ -183,7 +187,8 @@ function language.compile(source)
   end
   local chunk, syntax_error = load(code, "=template", "t", {})
   if not chunk then
-    -- Lua's message refers to the chunk, whose line numbers and calls of __write the author has never seen.
+    -- Lua's message refers to the chunk, whose line numbers and calls of __write the author has
+    -- never seen.
     return nil,
       (syntax_error
         :gsub("line (%d+)", name_line)

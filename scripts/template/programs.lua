@@ -1,8 +1,11 @@
--- The programs of a service: its checks, its reload, and systemctl. They all run as the service's `user`.
--- All functions raise errors. A program can quote a rendering, so its output goes only to the app's log.
+-- The programs of a service: its checks, its reload, and systemctl. They all run as the service's
+-- `user`.
+-- All functions raise errors. A program can quote a rendering, so its output goes only to the app's
+-- log.
 --
--- A unit is started only if it went down in a reload by this app, which the note `reload` records. A note is
--- a hidden file of a destination (see template.files), and `set` is a list of template.File.
+-- A unit is started only if it went down in a reload by this app, which the note `reload` records.
+-- A note is a hidden file of a destination (see template.files), and `set` is a list of
+-- template.File.
 local mk = require "moonkeeper"
 local files = require "template.files"
 
@@ -10,7 +13,8 @@ local job = mk.unstable.job
 local refer_to_log = mk.unstable.private_output.refer_to_log
 
 local STOP_MS = 1000
--- `systemctl reload` can return before the service has read its files, so the unit is watched afterward.
+-- `systemctl reload` can return before the service has read its files, so the unit is watched
+-- afterward.
 local POLL_MS = 500
 local UNTRIED_POLLS = 4
 local NO_RESTARTS <const> = 0
@@ -24,8 +28,8 @@ local DOWN_STATES = { inactive = true, failed = true, deactivating = true }
 
 local programs = {}
 
--- Runs a program to its end, and raises an error if it fails. `limits` has `user` and `timeout_ms`, and
--- `path` replaces {file}.
+-- Runs a program to its end, and raises an error if it fails. `limits` has `user` and `timeout_ms`,
+-- and `path` replaces {file}.
 local function run(name, argv, limits, path)
   local failure, timeout = mk.task.with_timeout(limits.timeout_ms, function()
     local process, err = job.spawn(
@@ -77,7 +81,7 @@ local function run_reload_commands(definition, set)
   end
 end
 
--- ---- units ---------------------------------------------------------------------------------------
+-- ---- units --------------------------------------------------------------------------------------
 
 ---@return template.UnitState
 local function observe(definition)
@@ -114,8 +118,9 @@ local function raise_unit_down(definition)
   error(("%s went down after the reload; see journalctl -u %s on that host"):format(unit, unit), 0)
 end
 
--- Returns how often the unit is polled after a reload. New files are watched for longer. One poll suffices
--- for the last good files, and a canceled update that returns to them has no time for more.
+-- Returns how often the unit is polled after a reload. New files are watched for longer. One poll
+-- suffices for the last good files, and a canceled update that returns to them has no time for
+-- more.
 local function count_polls(set)
   for _, file in ipairs(set) do
     if file.present.text ~= file.good.text then
@@ -125,8 +130,9 @@ local function count_polls(set)
   return 1
 end
 
--- Returns true if the unit runs at each poll and has not crashed in between. `restarts` is systemd's count of
--- automatic restarts from before the reload. A requested start resets it, so a change to 0 is not a crash.
+-- Returns true if the unit runs at each poll and has not crashed in between. `restarts` is
+-- systemd's count of automatic restarts from before the reload. A requested start resets it, so a
+-- change to 0 is not a crash.
 local function stays_up(definition, restarts, polls)
   for _ = 1, polls do
     mk.task.sleep(POLL_MS)
@@ -140,8 +146,8 @@ local function stays_up(definition, restarts, polls)
   return true
 end
 
--- Reloads a running unit, whose template.UnitState is `before`. The note `reload` remains unless the unit
--- survives, which it can even if the command fails.
+-- Reloads a running unit, whose template.UnitState is `before`. The note `reload` remains unless
+-- the unit survives, which it can even if the command fails.
 local function reload_unit(definition, set, before)
   files.add_note(set, "reload")
   local ok, err = mk.task.try(run_reload_commands, definition, set)
@@ -162,9 +168,9 @@ local function reset_start_limit(definition)
   mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
 end
 
--- Starts a unit that a reload has brought down. bundled:service may be moving the unit to another host at the
--- same time. Before it stops a unit, however, it makes a condition of the unit false (service.guards).
--- systemd then skips this start, which is not a failure.
+-- Starts a unit that a reload has brought down. bundled:service may be moving the unit to another
+-- host at the same time. Before it stops a unit, however, it makes a condition of the unit false
+-- (service.guards). systemd then skips this start, which is not a failure.
 local function restart_unit(definition, set)
   reset_start_limit(definition)
   run("restart", { "systemctl", "restart", definition.unit }, definition)
@@ -175,8 +181,8 @@ local function restart_unit(definition, set)
   files.remove_note(set, "reload")
 end
 
--- An earlier reload has brought the unit down, or was interrupted. A unit that runs now is either healthy and
--- needs only a reload, or Restart= has just started it with the bad files.
+-- An earlier reload has brought the unit down, or was interrupted. A unit that runs now is either
+-- healthy and needs only a reload, or Restart= has just started it with the bad files.
 local function recover_unit(definition, set)
   reset_start_limit(definition)
   local state = observe(definition)
@@ -184,7 +190,8 @@ local function recover_unit(definition, set)
   if state.is_running then
     ok, err = mk.task.try(reload_unit, definition, set, state)
   end
-  if files.has_note(set, "reload") then -- The unit was down, or has not survived this reload either.
+  -- The unit was down, or has not survived this reload either.
+  if files.has_note(set, "reload") then
     restart_unit(definition, set)
   elseif not ok then
     error(err, 0)

@@ -15,7 +15,8 @@ local function check_read(result, err)
   return result
 end
 
--- A node that has just started considers all members offline, until the leader reports on each of them.
+-- A node that has just started considers all members offline, until the leader reports on each of
+-- them.
 local is_reported = {}
 local reported = mk.task.event()
 for _, event in ipairs { "node_online", "node_offline" } do
@@ -34,8 +35,8 @@ local function is_presence_known()
   return true
 end
 
---- Returns a view of the cluster's current state. Raises an error without a quorum, so a node never renders
---- the state from before its restart.
+--- Returns a view of the cluster's current state. Raises an error without a quorum, so a node never
+--- renders the state from before its restart.
 ---@return template.Cluster
 function render.read_cluster()
   if not is_presence_known() then
@@ -57,7 +58,8 @@ function render.read_cluster()
   }
 end
 
---- Returns the rendering, or nil and a message. Raises an error if it cannot read the cluster's state.
+--- Returns the rendering, or nil and a message. Raises an error if it cannot read the cluster's
+--- state.
 function render.text(spec, cluster)
   local variables = view.read(spec, cluster)
   mk.task.checkpoint() -- The template gets a whole CPU time budget.

@@ -1,12 +1,13 @@
--- The task of a *service*: a group of templates whose files are installed and reloaded together. A `spec` is
--- the settings of one template. The task calls update.run() whenever the input may have changed; watches and
--- hooks only wake it. A failed update is repeated with a backoff. A failure, a hang or a wait is reported
--- once it has lasted 10 s.
+-- The task of a *service*: a group of templates whose files are installed and reloaded together. A
+-- `spec` is the settings of one template. The task calls update.run() whenever the input may have
+-- changed; watches and hooks only wake it. A failed update is repeated with a backoff. A failure, a
+-- hang or a wait is reported once it has lasted 10 s.
 --
--- With the setting `serial`, only the host that has the turn (template.turn) installs new files. A host whose
--- reload fails keeps the turn, so that the bad files reach no other host.
+-- With the setting `serial`, only the host that has the turn (template.turn) installs new files. A
+-- host whose reload fails keeps the turn, so that the bad files reach no other host.
 --
--- The state of a service is the outcome of its last update, and any of the last three can follow any other:
+-- The state of a service is the outcome of its last update, and any of the last three can follow
+-- any other:
 --
 --   starting   No update has finished yet.
 --   current    The files are up to date, and the service uses them unless it is stopped.
@@ -25,7 +26,8 @@ local job = mk.unstable.job
 local VERIFY_MS = 60000 -- Nothing announces an edit of a file, or a new address of a member.
 local REPAIR_MS = 10000 -- longest pause of a service that is not current
 local TOPIC_DIGITS = 32 -- length of the hash in the topic of claim()
-local NO_KEY <const> = false -- A retrier can track failures by key, but a service has only one kind of call.
+-- A retrier can track failures by key, but a service has only one kind of call.
+local NO_KEY <const> = false
 
 local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at fault, drain it"
 
@@ -43,11 +45,12 @@ local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at f
 
 local service = {}
 
--- ---- updating ------------------------------------------------------------------------------------
+-- ---- updating -----------------------------------------------------------------------------------
 
--- Locks a destination on this host, because two apps would keep overwriting each other's file. Returns the
--- lock, or raises an error. A message topic has only one handler on each node, so the handler of a topic that
--- is derived from the path serves as the lock. It replies with its owner's name.
+-- Locks a destination on this host, because two apps would keep overwriting each other's file.
+-- Returns the lock, or raises an error. A message topic has only one handler on each node, so the
+-- handler of a topic that is derived from the path serves as the lock. It replies with its owner's
+-- name.
 local function claim(spec)
   local digest = mk.hex.encode(mk.crypto.hash("sha256", files.path(spec)))
   local topic = "template." .. digest:sub(1, TOPIC_DIGITS)
@@ -74,8 +77,8 @@ local function release_claim(self, spec)
   end
 end
 
--- Updates the templates whose `nodes` and `labels` select this host. Returns the ID of the other node that
--- keeps the turn, if there is one.
+-- Updates the templates whose `nodes` and `labels` select this host. Returns the ID of the other
+-- node that keeps the turn, if there is one.
 ---@param self template.Service
 local function update_placed_templates(self)
   local _, err = mk.cluster.labels() -- waits until the labels are known
@@ -123,7 +126,8 @@ local function attempt(self)
   error(self.reason, 0)
 end
 
--- Starts tasks that set self.changed whenever a key changes that a template reads, or that keeps the turn.
+-- Starts tasks that set self.changed whenever a key changes that a template reads, or that keeps
+-- the turn.
 ---@param self template.Service
 local function follow_inputs(self)
   local prefixes = {}
@@ -151,13 +155,14 @@ local function wait_for_change(self, timeout_ms)
   if self.state == "current" then
     mk.task.sleep(self.definition.delay_ms)
   else
-    mk.task.sleep(math.min(self.definition.delay_ms, REPAIR_MS)) -- The service may be down meanwhile.
+    -- The service may be down meanwhile.
+    mk.task.sleep(math.min(self.definition.delay_ms, REPAIR_MS))
   end
   return true
 end
 
--- Returns when the next update is due: after a change, after a pause, or after VERIFY_MS. Until then, repeats
--- a failed update with a backoff.
+-- Returns when the next update is due: after a change, after a pause, or after VERIFY_MS. Until
+-- then, repeats a failed update with a backoff.
 ---@param self template.Service
 local function retry_until_due(self, retrier)
   while true do
@@ -178,8 +183,9 @@ end
 ---@param self template.Service
 local function run(self)
   follow_inputs(self)
-  -- retrier:call() runs attempt(self), and remembers a failure for retrier:retry(). The last argument here
-  -- receives the time from which a problem should be reported, or nil after a success.
+  -- retrier:call() runs attempt(self), and remembers a failure for retrier:retry(). The last
+  -- argument here receives the time from which a problem should be reported, or nil after a
+  -- success.
   local retrier <close> = mk.unstable.callback.retrier("template", attempt, function(report_ms)
     self.report_ms = report_ms
   end)
@@ -189,7 +195,7 @@ local function run(self)
   end
 end
 
--- ---- reporting -----------------------------------------------------------------------------------
+-- ---- reporting ----------------------------------------------------------------------------------
 
 local SLOW_STEPS = {
   reading = "reading the files and the cluster's state has not finished",
@@ -234,7 +240,8 @@ function service.find_problem(self)
 end
 
 -- Adds a template to the work registry, which decides the trial period of a newly deployed version.
--- A version is accepted once its files are current, and rejected if one is failing at the end of the trial.
+-- A version is accepted once its files are current, and rejected if one is failing at the end of
+-- the trial.
 ---@param self template.Service
 local function declare(self, spec)
   return job.declare {
@@ -245,8 +252,8 @@ local function declare(self, spec)
     is_down = function()
       return self.state == "failing" or self.state == "waiting"
     end,
-    -- Called repeatedly during the trial. The first result is a reason to reject the version, and the second
-    -- a reason to postpone the verdict. With neither, this template accepts it.
+    -- Called repeatedly during the trial. The first result is a reason to reject the version, and
+    -- the second a reason to postpone the verdict. With neither, this template accepts it.
     judge = function(trial)
       if self.state == "failing" and trial.ended_ms then
         return describe(self, self.reason)
@@ -257,7 +264,7 @@ local function declare(self, spec)
   }
 end
 
--- ---- starting and stopping -----------------------------------------------------------------------
+-- ---- starting and stopping ----------------------------------------------------------------------
 
 ---@param definition template.Definition
 ---@return template.Service

@@ -1,5 +1,5 @@
--- The settings of bundled:template. Templates with the same account, and the same `unit` or `reload`, form
--- one service. A template with neither is a separate service.
+-- The settings of bundled:template. Templates with the same account, and the same `unit` or
+-- `reload`, form one service. A template with neither is a separate service.
 local mk = require "moonkeeper"
 local language = require "template.language"
 
@@ -109,7 +109,8 @@ function settings.declare()
   })
 end
 
---- Returns the hosts of a template. It omits `user`, because a missing account is a failure of the host.
+--- Returns the hosts of a template. It omits `user`, because a missing account is a failure of the
+--- host.
 ---@return mk.Placement
 function settings.placement(spec)
   return { nodes = spec.nodes, labels = spec.labels }
@@ -126,8 +127,8 @@ local function identify(spec)
   return spec.destination
 end
 
--- Returns true if the template at this position can see a value that the configuration takes from a reference
--- to a file or a variable.
+-- Returns true if the template at this position can see a value that the configuration takes from a
+-- reference to a file or a variable.
 local function has_secret(config, position)
   local has_reference = mk.unstable.config.has_reference
   return has_reference(config, { "templates", position, "vars" })
@@ -137,8 +138,8 @@ end
 --- Groups the templates into services.
 ---@return template.Definition[]
 function settings.list_services(config)
-  -- If a template has both `unit` and `reload`, other templates with only that `reload` belong to the same
-  -- unit. `aliases` maps their identity to the unit's identity.
+  -- If a template has both `unit` and `reload`, other templates with only that `reload` belong to
+  -- the same unit. `aliases` maps their identity to the unit's identity.
   local aliases = {}
   for _, spec in ipairs(config.templates) do
     if spec.unit and spec.reload then

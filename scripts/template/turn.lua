@@ -1,16 +1,18 @@
--- The *turn* is the right of one host to install new files for a service, which is a group of templates that
--- are reloaded together. It applies to templates with the setting `serial`. All functions raise errors.
+-- The *turn* is the right of one host to install new files for a service, which is a group of
+-- templates that are reloaded together. It applies to templates with the setting `serial`. All
+-- functions raise errors.
 --
--- A lock admits one host at a time, in order, and stops the commands of a host that loses its quorum. Because
--- a lock ends with the app, a host also writes its ID to a key before it installs a rendering, and deletes
--- the key when it is up to date. That key keeps the turn through failures, restarts and deployments. Each
--- serial template has such a key, and any of them holds up the whole service.
+-- A lock admits one host at a time, in order, and stops the commands of a host that loses its
+-- quorum. Because a lock ends with the app, a host also writes its ID to a key before it installs a
+-- rendering, and deletes the key when it is up to date. That key keeps the turn through failures,
+-- restarts and deployments. Each serial template has such a key, and any of them holds up the whole
+-- service.
 local mk = require "moonkeeper"
 local failure = require "template.failure"
 local settings = require "template.settings"
 
--- A node loses the turn after it has been offline for DOWN_MS. That must outlast a restart or a stall, which
--- would otherwise pass a bad rendering on to the next host.
+-- A node loses the turn after it has been offline for DOWN_MS. That must outlast a restart or a
+-- stall, which would otherwise pass a bad rendering on to the next host.
 local DOWN_MIN_MS = 10000
 local DOWN_MS = math.max(DOWN_MIN_MS, mk.info().stall_tolerance_ms)
 
@@ -35,7 +37,8 @@ local function read(spec)
   return id, record and record.version
 end
 
--- Returns true if a node is not a member, or has been offline for DOWN_MS since this function first saw that.
+-- Returns true if a node is not a member, or has been offline for DOWN_MS since this function first
+-- saw that.
 local function is_down(id)
   for _, member in ipairs(mk.cluster.members()) do
     if member.id == id then
@@ -55,9 +58,9 @@ function turn.with_lock(fn)
   failure.check_request("hold the turn", err)
 end
 
--- Returns the ID of the node that keeps the turn, or nil. The key of another node does not count if that node
--- is down or no longer eligible for the template. If two nodes have a key each, both may proceed, because
--- they would otherwise wait for each other.
+-- Returns the ID of the node that keeps the turn, or nil. The key of another node does not count if
+-- that node is down or no longer eligible for the template. If two nodes have a key each, both may
+-- proceed, because they would otherwise wait for each other.
 local function find_keeper(definition)
   local keeper
   for _, spec in ipairs(definition.templates) do

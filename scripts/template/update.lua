@@ -1,5 +1,5 @@
--- One update of a service on this host. It starts from the files on disk, so the same steps handle a change,
--- a retry, a restart and a file that someone has edited:
+-- One update of a service on this host. It starts from the files on disk, so the same steps handle
+-- a change, a retry, a restart and a file that someone has edited:
 --
 --   reading -> [queued -> reading] -> checking -> writing -> reloading
 --
@@ -12,10 +12,11 @@
 --   The reload fails, or brings the unit down.              old, reloaded        kept
 --   Without `unit`, it fails with the old files too.        new if checked       kept
 --
--- With unchanged files, the update still completes an earlier one whose reload failed or was interrupted.
+-- With unchanged files, the update still completes an earlier one whose reload failed or was
+-- interrupted.
 --
--- A `set` lists the files (template.File) that participate in the update, and template.files changes them as
--- one. For services and the turn, see template.service and template.turn.
+-- A `set` lists the files (template.File) that participate in the update, and template.files
+-- changes them as one. For services and the turn, see template.service and template.turn.
 local mk = require "moonkeeper"
 local failure = require "template.failure"
 local files = require "template.files"
@@ -23,10 +24,12 @@ local programs = require "template.programs"
 local render = require "template.render"
 local turn = require "template.turn"
 
--- By default, systemd refuses the sixth start of a unit in 10 s. A failed update can take two starts.
+-- By default, systemd refuses the sixth start of a unit in 10 s. A failed update can take two
+-- starts.
 local PAUSE_MS = 10000
 local OUTAGE_PAUSE_MAX_MS = 300000
-local UNWIND_MS = 2000 -- A canceled task is killed after 5 s, in which two commands may need 1 s to stop.
+-- A canceled task is killed after 5 s, in which two commands may need 1 s to stop.
+local UNWIND_MS = 2000
 
 -- Values for the arguments `causes_outage`, `needs_reload` and `lock`.
 local NO_OUTAGE <const> = false
@@ -56,7 +59,7 @@ local NO_LOCK <const> = nil
 
 local update = {}
 
--- ---- choosing the contents -----------------------------------------------------------------------
+-- ---- choosing the contents ----------------------------------------------------------------------
 
 ---@param self template.Update
 local function discard_renderings(self)
@@ -76,7 +79,8 @@ local function fail_rendering(self, file, reason)
   discard_renderings(self)
 end
 
--- Sets self.files, and makes the renderings their wanted contents. Sets self.failure if a template fails.
+-- Sets self.files, and makes the renderings their wanted contents. Sets self.failure if a template
+-- fails.
 ---@param self template.Update
 local function read_and_render(self)
   self.progress.step = "reading"
@@ -116,7 +120,7 @@ local function wants_new_text(set)
   return false
 end
 
--- ---- pausing after a failed reload ---------------------------------------------------------------
+-- ---- pausing after a failed reload --------------------------------------------------------------
 
 ---@param self template.Update
 local function digest_wanted(self)
@@ -127,10 +131,10 @@ local function digest_wanted(self)
   return table.concat(hashes)
 end
 
--- Notes that a service without `unit` has returned to its old files. While a bad value stays, each change of
--- another key is a new rendering that fails too, and the pause for rejected contents does not apply to it.
--- The reload command may restart a unit whose start limit this app cannot reset, so such a service gets only
--- two attempts per PAUSE_MS.
+-- Notes that a service without `unit` has returned to its old files. While a bad value stays, each
+-- change of another key is a new rendering that fails too, and the pause for rejected contents does
+-- not apply to it. The reload command may restart a unit whose start limit this app cannot reset,
+-- so such a service gets only two attempts per PAUSE_MS.
 -- For example, after returns to the old files at 0 s and 3 s, no contents are tried until 10 s.
 local function record_reversal(progress)
   if progress.reverted_ms then
@@ -192,7 +196,7 @@ local function record_rejection(self, reason, causes_outage)
   self.progress.rejection = rejection
 end
 
--- ---- installing ----------------------------------------------------------------------------------
+-- ---- installing ---------------------------------------------------------------------------------
 
 local function log_installed(set)
   for _, file in ipairs(set) do
@@ -221,8 +225,9 @@ local function has_checked_all(set)
   return true
 end
 
--- Restores the old files after a failed reload. That may have stopped the service, or applied a part of the
--- files, so the service is reloaded again. Returns true if it has accepted the old files.
+-- Restores the old files after a failed reload. That may have stopped the service, or applied a
+-- part of the files, so the service is reloaded again. Returns true if it has accepted the old
+-- files.
 ---@param self template.Update
 local function fall_back(self, set)
   files.restore(set)
@@ -233,7 +238,8 @@ local function fall_back(self, set)
     files.commit(set)
     return true
   end
-  -- The new files are not the cause. The service may be stopped, and must not start with outdated files.
+  -- The new files are not the cause. The service may be stopped, and must not start with outdated
+  -- files.
   if not self.definition.unit and has_checked_all(set) then
     files.keep(set)
   end
@@ -251,15 +257,15 @@ local function revert_untried(self, set, needs_reload)
   files.commit(set)
 end
 
--- Installs the new files and reloads the service, or tries to return to the old files and raises an error.
--- Runs in a separate task. If a repair fails, the next update finds the undo files.
+-- Installs the new files and reloads the service, or tries to return to the old files and raises an
+-- error. Runs in a separate task. If a repair fails, the next update finds the undo files.
 ---@param self template.Update
 local function try_new_files(self, set)
   -- Whether revert_untried() must reload the service, which may not be using the last good files.
   local needs_reload = #files.list_unfinished(set) > 0
   local state = "undecided" ---@type "undecided"|"accepted"|"finished"
-  -- If the task is canceled, this commits or reverts the files. The app may be about to be removed, in which
-  -- case no later update would do so.
+  -- If the task is canceled, this commits or reverts the files. The app may be about to be removed,
+  -- in which case no later update would do so.
   mk.task.defer(function()
     if state == "accepted" then
       pcall(mk.task.with_timeout, UNWIND_MS, files.commit, set)
@@ -299,10 +305,10 @@ local function try_new_files(self, set)
   log_installed(set)
 end
 
--- Returns true if a retry should only reload the new files that fall_back() has kept. The reload has failed
--- with both versions, so the service is either stopped or broken. A stopped one could start just while the
--- old files are in place. A broken one may yet recover with them. As a compromise, the old files are tried
--- only in the attempts 1, 2, 4, 8 and so on.
+-- Returns true if a retry should only reload the new files that fall_back() has kept. The reload
+-- has failed with both versions, so the service is either stopped or broken. A stopped one could
+-- start just while the old files are in place. A broken one may yet recover with them. As a
+-- compromise, the old files are tried only in the attempts 1, 2, 4, 8 and so on.
 ---@param self template.Update
 local function should_retry_in_place(self, set)
   local attempt = count_rejections(self) + 1
@@ -349,8 +355,9 @@ local function update_running(self, lock)
   self.progress.rejection = nil
 end
 
--- Installs the files of a stopped unit, which needs neither the turn nor a reload. If the unit starts
--- meanwhile, it may have read the old files, so the new ones remain pending for update_running().
+-- Installs the files of a stopped unit, which needs neither the turn nor a reload. If the unit
+-- starts meanwhile, it may have read the old files, so the new ones remain pending for
+-- update_running().
 ---@param self template.Update
 local function update_stopped(self)
   turn.release(self.definition)
@@ -392,8 +399,8 @@ local function is_serial(specs)
   return false
 end
 
---- Brings the files and the service up to date, or returns the ID of the node that keeps the turn. Raises an
---- error on failure.
+--- Brings the files and the service up to date, or returns the ID of the node that keeps the turn.
+--- Raises an error on failure.
 function update.run(definition, specs, progress)
   local self = { definition = definition, specs = specs, progress = progress } ---@type template.Update
   read_and_render(self)

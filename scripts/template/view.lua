@@ -1,4 +1,5 @@
--- The global variables of a template. The nodes and `moonkeeper template render` both use this module.
+-- The global variables of a template. The nodes and `moonkeeper template render` both use this
+-- module.
 local mk = require "moonkeeper"
 
 local view = {}
@@ -44,7 +45,8 @@ local function describe_members(cluster)
       id = id,
       host = member.addr:match "^(.*):",
       voter = member.voter,
-      online = member.online or id == cluster.node, -- The leader notices a node's return only later.
+      -- The leader notices a node's return only later.
+      online = member.online or id == cluster.node,
       labels = labels,
       draining = drain_record.state ~= nil,
     }
@@ -71,7 +73,8 @@ local function search(items, key)
   return low
 end
 
--- Returns a copy in which each null is nil. mk.null is true in a condition, so `or` could not replace it.
+-- Returns a copy in which each null is nil. mk.null is true in a condition, so `or` could not
+-- replace it.
 local function remove_nulls(value)
   if value == mk.null then
     return nil
@@ -135,8 +138,8 @@ function view.read(spec, cluster)
   end
   local members, by_id = describe_members(cluster)
 
-  -- Returns the sorted items of a prefix that covers the key, and the key's position among them. A key
-  -- outside all prefixes raises an error, because it must not look like a missing key.
+  -- Returns the sorted items of a prefix that covers the key, and the key's position among them. A
+  -- key outside all prefixes raises an error, because it must not look like a missing key.
   local function find(key)
     if type(key) ~= "string" then
       error("a key must be a string, got " .. type(key), 0)

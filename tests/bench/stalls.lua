@@ -1,5 +1,5 @@
--- Measures, in simulation, the longest stall that each kind of work survives with its default lease,
--- and its failover time after a host failure. conf/guide/timeouts.md has the results.
+-- Measures, in simulation, the longest stall that each kind of work survives with its default
+-- lease, and its failover time after a host failure. conf/guide/timeouts.md has the results.
 --
 --   ./do bench stalls
 package.path = "tests/scenarios/?.lua;" .. package.path
@@ -11,8 +11,8 @@ t.requires "sim"
 local STEP_MS, FAILOVERS = 1000, 5
 local WORK = { Stalls.VIP, table.unpack(Stalls.WORK) }
 
--- Injects every kind of stall with increasing lengths, until all of the given work has been interrupted.
--- Records in survived_ms the last length that each has survived.
+-- Injects every kind of stall with increasing lengths, until all of the given work has been
+-- interrupted. Records in survived_ms the last length that each has survived.
 local function measure_survival(tolerance_ms, survivors, first_ms, survived_ms)
   local stalls <close> = Stalls.start { stall_tolerance_ms = tolerance_ms }
   local stall_ms = first_ms

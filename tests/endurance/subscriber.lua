@@ -1,5 +1,5 @@
--- Posts the changes received by a durable subscription to the endurance test. Each change is sent as a line
--- of the form "KEY VALUE INDEX".
+-- Posts the changes received by a durable subscription to the endurance test. Each change is sent
+-- as a line of the form "KEY VALUE INDEX".
 local mk = require "moonkeeper"
 
 local BATCH_INTERVAL_MS = 200
@@ -21,8 +21,8 @@ mk.kv.subscribe("endurance", "counters/", function(changes)
   mk.task.sleep(BATCH_INTERVAL_MS)
 end, { retry_max_ms = 1000 })
 
--- These defects appear only when the app runs on a node, so `apps deploy` cannot reject them before the
--- rollout.
+-- These defects appear only when the app runs on a node, so `apps deploy` cannot reject them before
+-- the rollout.
 local defects = {}
 
 function defects.task_error()

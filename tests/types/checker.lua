@@ -1,6 +1,6 @@
--- Compares the results of the public API, and the arguments of its callbacks, with their declared types.
--- hooks.c provides `stack`, and the ID of the chunk that returns the API. Other functions and methods are
--- watched from the moment that a checked value contains them.
+-- Compares the results of the public API, and the arguments of its callbacks, with their declared
+-- types. hooks.c provides `stack`, and the ID of the chunk that returns the API. Other functions
+-- and methods are watched from the moment that a checked value contains them.
 local stack, root, api_id = ...
 
 local CALL, RETURN = 1, 2 -- LUA_MASKCALL and LUA_MASKRET

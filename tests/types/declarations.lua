@@ -1,4 +1,5 @@
--- Parses the annotations in lua/moonkeeper/meta. A type is a list of alternatives, and has its `text`:
+-- Parses the annotations in lua/moonkeeper/meta. A type is a list of alternatives, and has its
+-- `text`:
 --
 --   { name }              a primitive type, a class or an alias
 --   { literal }           a string or true

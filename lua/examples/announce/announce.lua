@@ -1,4 +1,5 @@
--- Points a DNS name at the leader. A late update from a former leader cannot undo that. See README.md.
+-- Points a DNS name at the leader. A late update from a former leader cannot undo that. See
+-- README.md.
 local mk = require "moonkeeper"
 local dns = require "dns"
 
@@ -46,10 +47,12 @@ local config = mk.config.declare {
 }
 
 local KEY = { name = config.key_name, secret = mk.base64.decode(config.key) }
-local TOKEN_NAME = "_token." .. config.name -- a TXT record with the fencing token of the last update
+-- a TXT record with the fencing token of the last update
+local TOKEN_NAME = "_token." .. config.name
 
--- DNS cannot compare numbers, but an update can require that a record is unchanged. We therefore read the
--- token, and replace it together with the address only if it is still the same. Raises an error on failure.
+-- DNS cannot compare numbers, but an update can require that a record is unchanged. We therefore
+-- read the token, and replace it together with the address only if it is still the same. Raises an
+-- error on failure.
 local function announce(token)
   local address = assert(config.addresses[mk.info().id], "`addresses` has no entry for this node")
   local code, answers = dns.ask(config.server, KEY, dns.QUERY, { TOKEN_NAME, dns.TXT }, {}, {})

@@ -1,5 +1,5 @@
--- The parts of DNS that announce.lua needs: queries and updates (RFC 2136) over TCP, signed with TSIG and
--- HMAC-SHA256 (RFC 8945). A record is { name, type, class, ttl, data }.
+-- The parts of DNS that announce.lua needs: queries and updates (RFC 2136) over TCP, signed with
+-- TSIG and HMAC-SHA256 (RFC 8945). A record is { name, type, class, ttl, data }.
 local mk = require "moonkeeper"
 
 local dns = {
@@ -51,7 +51,8 @@ local function encode_record(name, type, class, ttl, data)
 end
 
 -- Returns a message with one question, which is { name, type }, and two sections of records.
--- In an update, these are the prerequisites and the changes. In a response, the first has the answers.
+-- In an update, these are the prerequisites and the changes. In a response, the first has the
+-- answers.
 function dns.encode(id, flags, question, first, second)
   local parts = {
     string.pack(">I2I2I2I2I2I2", id, flags, 1, #first, #second, 0),
@@ -79,8 +80,8 @@ local function skip_name(message, at)
   end
 end
 
--- Returns { id, flags, first, second, additional }, with sections of { at, type, class, data }. Raises an
--- error if the message is truncated.
+-- Returns { id, flags, first, second, additional }, with sections of { at, type, class, data }.
+-- Raises an error if the message is truncated.
 function dns.decode(message)
   local id, flags, questions, first, second, additional, at =
     string.unpack(">I2I2I2I2I2I2", message)
@@ -152,8 +153,8 @@ function dns.verify(key, message, request_mac)
   end
 end
 
--- Sends a request, with the arguments of dns.encode. Returns the name of the response code and the answers.
--- Raises an error if there is no authentic response.
+-- Sends a request, with the arguments of dns.encode. Returns the name of the response code and the
+-- answers. Raises an error if there is no authentic response.
 function dns.ask(server, key, ...)
   local id = string.unpack("I2", mk.crypto.random_bytes(2))
   local request, mac = dns.sign(key, dns.encode(id, ...))

@@ -1,8 +1,8 @@
 -- Keeps programs running on the leader. See README.md.
 --
--- The app only starts each program and reports its exit as an error. mk.while_leader does the rest: it stops
--- the program before another node can lead, restarts it after an error, and can move the leadership if the
--- errors continue.
+-- The app only starts each program and reports its exit as an error. mk.while_leader does the rest:
+-- it stops the program before another node can lead, restarts it after an error, and can move the
+-- leadership if the errors continue.
 local mk = require "moonkeeper"
 
 local KILL_MS = 1000 -- time for a killed process to exit
@@ -23,7 +23,8 @@ mk.config.declare {
   },
 }
 
--- Even a clean exit raises an error, because work that returns does not run again until the next election.
+-- Even a clean exit raises an error, because work that returns does not run again until the next
+-- election.
 local function run(program)
   local process = assert(mk.exec.spawn(program.argv, { stop_ms = program.stop_ms }))
   local status = assert(process:wait())

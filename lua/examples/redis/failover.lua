@@ -1,8 +1,9 @@
--- Keeps one Redis server the primary, makes the others its replicas, and gives it a virtual IP address.
+-- Keeps one Redis server the primary, makes the others its replicas, and gives it a virtual IP
+-- address.
 -- Every node manages the server on its own host. See README.md.
 --
--- The holder of a singleton promotes its server, and stores its fencing token in Redis as the epoch of the
--- data. Once an epoch has reached a replica, no server with an older epoch may be promoted.
+-- The holder of a singleton promotes its server, and stores its fencing token in Redis as the epoch
+-- of the data. Once an epoch has reached a replica, no server with an older epoch may be promoted.
 local mk = require "moonkeeper"
 local new_client = require "redis"
 
@@ -23,15 +24,16 @@ local REMOVE_ADDRESS_MS = 200
 
 local PRIMARY = "redis/primary" -- the host of the primary, for as long as there is one
 local SAFE_EPOCH = "redis/epoch" -- the latest epoch that has reached a replica
-local EPOCH = "moonkeeper:epoch" -- in Redis: the fencing token of the primary that the data comes from
+-- in Redis: the fencing token of the primary that the data comes from
+local EPOCH = "moonkeeper:epoch"
 local HOST = mk.info().addr:match "^%[?(.-)%]?:%d+$"
 local ip = config.address:match "^[^/]*"
 local REMOVE_ADDRESS = { "ip", "address", "flush", "dev", config.interface, "to", ip }
 local ANNOUNCE =
   { "sh", "-c", '"$MOONKEEPER_PROGRAM" announce "$@"', "announce", ip, config.interface }
 
--- Makes the server a replica of port 0, so that it rejects writes and keeps its data. A server that is down
--- or loading counts as demoted, because it starts as such a replica.
+-- Makes the server a replica of port 0, so that it rejects writes and keeps its data. A server that
+-- is down or loading counts as demoted, because it starts as such a replica.
 local DEMOTE = {
   "sh",
   "-c",
@@ -58,7 +60,8 @@ local function read(key)
   return (mk.kv.get(key, { read = "local" }))
 end
 
--- Promoting a server that has restarted with old data, or with none, would erase the data of the others.
+-- Promoting a server that has restarted with old data, or with none, would erase the data of the
+-- others.
 local function has_current_data(redis, safe_epoch)
   local epoch, err = redis:call("GET", EPOCH)
   if epoch == nil then
@@ -70,9 +73,10 @@ local function has_current_data(redis, safe_epoch)
   return true
 end
 
--- ---- the primary ---------------------------------------------------------------------------------
+-- ---- the primary --------------------------------------------------------------------------------
 
--- Makes this host's server the primary, and gives it the address. Returns true, or nil and an error.
+-- Makes this host's server the primary, and gives it the address. Returns true, or nil and an
+-- error.
 local function promote(redis, held)
   local safe_epoch, failure = mk.kv.get(SAFE_EPOCH)
   if failure then
@@ -99,8 +103,8 @@ local function promote(redis, held)
   return run(ANNOUNCE)
 end
 
--- Returns the reason why the server is no longer a primary. Refusing commands, as it does when its memory is
--- full, is not such a reason, because its replicas would do the same.
+-- Returns the reason why the server is no longer a primary. Refusing commands, as it does when its
+-- memory is full, is not such a reason, because its replicas would do the same.
 local function supervise(redis, held)
   while true do
     local info = redis:replication()
@@ -141,7 +145,8 @@ local singleton
 local checker = connect()
 local is_clean = false
 
--- Returns a true value if this host's server may become or remain the primary, and otherwise also the reason.
+-- Returns a true value if this host's server may become or remain the primary, and otherwise also
+-- the reason.
 local function check()
   if not is_clean then
     local ok, err = run(REMOVE_ADDRESS) -- The address may be left over from a killed guardian.
@@ -164,9 +169,9 @@ local function check()
   return has_current_data(checker, read(SAFE_EPOCH))
 end
 
--- Ranks a server by its epoch, then by whether it has any keys, and then by its replication offset. The epoch
--- comes first because a former primary can have the highest offset, but its writes since the failover are
--- void.
+-- Ranks a server by its epoch, then by whether it has any keys, and then by its replication offset.
+-- The epoch comes first because a former primary can have the highest offset, but its writes since
+-- the failover are void.
 local function rank()
   local redis = connect() -- Calls of this function can overlap.
   local epoch = redis:call("GET", EPOCH)
@@ -187,7 +192,7 @@ singleton = mk.singleton("redis", lead, {
   grace_ms = 100,
 })
 
--- ---- the replicas --------------------------------------------------------------------------------
+-- ---- the replicas -------------------------------------------------------------------------------
 
 local follower = connect()
 
@@ -202,13 +207,14 @@ local function follow_primary()
     if info.role ~= "master" then
       return
     end
-    -- The server is a primary although this node does not hold the singleton: a promotion has arrived after
-    -- the end of its lease, or the cleanup did not run. Demote it, as DEMOTE does.
+    -- The server is a primary although this node does not hold the singleton: a promotion has
+    -- arrived after the end of its lease, or the cleanup did not run. Demote it, as DEMOTE does.
     host = "127.0.0.1"
     port = 0
   end
   if info.master_host ~= host or tonumber(info.master_port) ~= port then
-    follower:call("REPLICAOF", host, port) -- If this fails, the link stays down, and check() reports it.
+    -- If this fails, the link stays down, and check() reports it.
+    follower:call("REPLICAOF", host, port)
   end
 end
 

@@ -18,8 +18,8 @@ local function bulk(text)
   return text and ("$%d\r\n%s\r\n"):format(#text, text) or "$-1\r\n"
 end
 
--- A server is { host, port, epoch, offset, has_address, link_down_s, is_down, is_full, is_frozen }. It is a
--- primary if it has no host, and does not replicate while it is frozen.
+-- A server is { host, port, epoch, offset, has_address, link_down_s, is_down, is_full, is_frozen }.
+-- It is a primary if it has no host, and does not replicate while it is frozen.
 local function execute(c, servers, server, words)
   local name = words[1]
   if name == "REPLICAOF" then

@@ -4,8 +4,9 @@ local mk = require "moonkeeper"
 local Client = {}
 Client.__index = Client
 
--- Returns a string, an integer or false for a null reply. On failure, returns nil, an error and whether Redis
--- has refused the command. Arrays are not supported, because our commands return only the null array.
+-- Returns a string, an integer or false for a null reply. On failure, returns nil, an error and
+-- whether Redis has refused the command. Arrays are not supported, because our commands return only
+-- the null array.
 local function read_reply(socket)
   local line, err = socket:receive()
   if not line then

@@ -19,7 +19,8 @@ mk.on("commit", function(ev)
   mk.log.info("committed", { index = ev.index, key = ev.args.key })
 end, { machine = "kv", cmd = "set" })
 
--- Runs only on the leader, and is stopped before the next leader starts it. After an error, it runs again.
+-- Runs only on the leader, and is stopped before the next leader starts it. After an error, it runs
+-- again.
 mk.while_leader("count", function()
   while true do
     -- The count is in a key, so the next leader continues from it. All apps share the keys.

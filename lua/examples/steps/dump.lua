@@ -24,7 +24,8 @@ local function url_of(job)
   return ("%s/%s.dump"):format(config.url, mk.url.encode(job.id))
 end
 
--- A step can run again after a failover, even if it had succeeded. Each one therefore overwrites its output.
+-- A step can run again after a failover, even if it had succeeded. Each one therefore overwrites
+-- its output.
 local function dump(job)
   run("pg_dump", "--format=custom", "--file", file_of(job), "--dbname", config.database)
   return { sha256 = run("sha256sum", file_of(job)):match "%x+" }

@@ -1,8 +1,8 @@
 -- Runs jobs that consist of steps, and resumes them at the unfinished step after a failover.
 --
 -- A job is a key NAME/active/ID. Its value is the job's Progress.
--- A value that is not a table starts a new job. A job that fails moves to NAME/failed/ID, and the last one
--- that has finished is kept in NAME/last.
+-- A value that is not a table starts a new job. A job that fails moves to NAME/failed/ID, and the
+-- last one that has finished is kept in NAME/last.
 local mk = require "moonkeeper"
 
 ---@class Step
@@ -46,8 +46,8 @@ local function begin_step(step, results)
   }
 end
 
--- Replaces a job's progress, or moves it to `key`. Returns the new version, or nil if the job has changed.
--- That includes a change by an earlier try whose reply was lost.
+-- Replaces a job's progress, or moves it to `key`. Returns the new version, or nil if the job has
+-- changed. That includes a change by an earlier try whose reply was lost.
 local function save(job, version, progress, key)
   local ops = { { op = "set", key = key or job.key, value = progress } }
   if key then
@@ -131,7 +131,8 @@ local function advance(job, progress, version)
     mk.task.try(attempt, step, { id = job.id, results = progress.results, token = job.held.token })
   if not ok then
     save_failure(job, version, progress, step, tostring(result))
-    -- The host may be at fault, so let another one try unless that would interrupt a step of another job.
+    -- The host may be at fault, so let another one try unless that would interrupt a step of
+    -- another job.
     if progress.attempt > 1 and attempts_running == 0 then
       job.held:release()
     end

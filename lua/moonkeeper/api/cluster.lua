@@ -9,8 +9,9 @@ local cluster = {
   handle = core.handle,
 }
 
--- Waits for the *view*, the app's copy of the labels and drain states of all nodes, and checks that `id` is a
--- member. Returns true, or nil and an error. Here and in the next two functions, a nil `id` means this node.
+-- Waits for the *view*, the app's copy of the labels and drain states of all nodes, and checks that
+-- `id` is a member. Returns true, or nil and an error. Here and in the next two functions, a nil
+-- `id` means this node.
 local function prepare_view(id)
   if id ~= nil and type(id) ~= "string" then
     error("member ID must be a string, got " .. type(id), 3)
@@ -33,7 +34,8 @@ function cluster.labels(id)
   return nodes.labels(id)
 end
 
--- Returns true if the node matches opts.nodes and opts.labels, and is neither draining nor a witness.
+-- Returns true if the node matches opts.nodes and opts.labels, and is neither draining nor a
+-- witness.
 function cluster.is_eligible(opts, id)
   names.check_options(opts, { nodes = "table", labels = "table" }, 2)
   for name, list in pairs(opts or {}) do

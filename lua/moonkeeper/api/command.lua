@@ -1,8 +1,8 @@
--- mk.command: the operator commands of an app. apps/manager/operations.lua passes requests to the handler
--- below.
+-- mk.command: the operator commands of an app. apps/manager/operations.lua passes requests to the
+-- handler below.
 --
--- A command runs in its own task, and only for a caller that has its permission. If it fails, the caller
--- receives the error, and the app is not affected.
+-- A command runs in its own task, and only for a caller that has its permission. If it fails, the
+-- caller receives the error, and the app is not affected.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -41,8 +41,8 @@ local OPTIONS = {
 ---@field is_read boolean? True if the request may run only a read-only command.
 ---@field is_check boolean? True if the request is only to be authorized.
 
---- The commands by name. `work_id` identifies the exclusive work, if any, that has registered a command; see
---- src/script/tasks/exclusive.h.
+--- The commands by name. `work_id` identifies the exclusive work, if any, that has registered a
+--- command; see src/script/tasks/exclusive.h.
 ---@type table<string, { declaration: command.Declaration, fn: function, work_id: integer }>
 local commands = {}
 local commands_count = 0
@@ -102,7 +102,8 @@ local function describe_error(err)
   return error_text(err):sub(1, ERROR_BYTES_MAX)
 end
 
--- Returns the reply, which is { result } or, for an oversized result, { error }. Raises the error of fn.
+-- Returns the reply, which is { result } or, for an oversized result, { error }. Raises the error
+-- of fn.
 local function call_function(fn, request)
   local result, err = fn(request.args, { user = request.user })
   if not result and err then
@@ -120,8 +121,8 @@ local function call_function(fn, request)
   }
 end
 
--- An uncaught error would make the app fail its trial, which no caller may be able to cause. The command's
--- own task catches the error, because the caller may have stopped waiting by then.
+-- An uncaught error would make the app fail its trial, which no caller may be able to cause. The
+-- command's own task catches the error, because the caller may have stopped waiting by then.
 -- Returns true and the reply, or false and the error.
 local function run_protected(command, request)
   local fn = command.fn
@@ -134,9 +135,9 @@ local function run_protected(command, request)
   return ok, outcome
 end
 
--- Lists the commands, or authorizes and runs one. Returns the reply, or nil and an error for a refused
--- request. Once a command has started, its failure is part of a successful reply, so that the call is
--- audited.
+-- Lists the commands, or authorizes and runs one. Returns the reply, or nil and an error for a
+-- refused request. Once a command has started, its failure is part of a successful reply, so that
+-- the call is audited.
 ---@param request command.Request
 local function handle(request)
   if request.text == "" and request.is_read then

@@ -1,15 +1,17 @@
 -- mk.config: access to app settings and schema validation.
 --
--- A running app adopts a changed configuration only if it is valid and the script's handler accepts it.
+-- A running app adopts a changed configuration only if it is valid and the script's handler accepts
+-- it.
 --
--- The value of a reference (deploy/references.lua) is a secret, which must not reach the cluster's state or a
--- published error. The settings arrive with these values inserted, and described in *hidden settings* (keys
--- such as "mk.resolved"), which scripts never see. A *job* here is a table of settings for one piece of work,
--- such as an element of `jobs`.
+-- The value of a reference (deploy/references.lua) is a secret, which must not reach the cluster's
+-- state or a published error. The settings arrive with these values inserted, and described in
+-- *hidden settings* (keys such as "mk.resolved"), which scripts never see. A *job* here is a table
+-- of settings for one piece of work, such as an element of `jobs`.
 --
--- If an app has secrets, the runtime shows the text of its errors only in the log. To *publish* a message is
--- to exempt it from that rule with core.mark_error_harmless(text, is_partial). validate() finds the harmless
--- messages by also validating a copy in which dummy values, the *stand-ins*, replace the secrets.
+-- If an app has secrets, the runtime shows the text of its errors only in the log. To *publish* a
+-- message is to exempt it from that rule with core.mark_error_harmless(text, is_partial).
+-- validate() finds the harmless messages by also validating a copy in which dummy values, the
+-- *stand-ins*, replace the secrets.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -22,7 +24,8 @@ local NO_PATH_PREFIX <const> = ""
 local PUBLIC_MESSAGES <const> = true
 
 local ERRORS_MAX = 10 -- errors reported per validation
-local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true } -- for secrets, by type
+-- for secrets, by type
+local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true }
 
 local config = {}
 
@@ -34,7 +37,8 @@ local config = {}
 ---@field is_unchecked boolean? True if the real value is unknown, so that it cannot be validated.
 ---@field is_placeholder boolean? True if the setting holds an arbitrary value of the right type instead.
 
--- The source of each string that was read from a reference, in this configuration or an earlier one.
+-- The source of each string that was read from a reference, in this configuration or an earlier
+-- one.
 local sources = {}
 
 -- The references of each configuration, by a path such as "config.jobs.1.env".
@@ -55,8 +59,8 @@ local function record_references(values, references)
   references_of[values] = references
 end
 
--- Removes the hidden settings from a new configuration, and records its references. Returns the jobs that
--- lack a referenced value, as a list of { job, message }.
+-- Removes the hidden settings from a new configuration, and records its references. Returns the
+-- jobs that lack a referenced value, as a list of { job, message }.
 local function extract_hidden(values)
   local missing = values[names.MISSING_SETTING] or {}
   local references = values[names.RESOLVED_SETTING] or {}
@@ -70,8 +74,9 @@ local function extract_hidden(values)
   return missing
 end
 
--- Returns "<source>" if a value was read from a reference, and otherwise the value. Unlike conceal(), it
--- ignores the secrets of earlier generations, so results can be compared across a restart of the node.
+-- Returns "<source>" if a value was read from a reference, and otherwise the value. Unlike
+-- conceal(), it ignores the secrets of earlier generations, so results can be compared across a
+-- restart of the node.
 function config.replace_with_source(value)
   return sources[value] and "<" .. sources[value] .. ">" or value
 end
@@ -110,8 +115,9 @@ function config.has_reference(values, keys)
   return false
 end
 
--- Sets `missing_secret` in each job that extract_hidden() has returned. Raises an error unless the job has
--- been validated against a schema with that setting, because the script would otherwise use an empty secret.
+-- Sets `missing_secret` in each job that extract_hidden() has returned. Raises an error unless the
+-- job has been validated against a schema with that setting, because the script would otherwise use
+-- an empty secret.
 local function mark_missing(missing)
   for _, entry in ipairs(missing) do
     if not validator.may_lack_secret(entry.job) then
@@ -124,11 +130,12 @@ end
 -- Lookups -----------------------------------------------------------------------------------------
 
 local current = core.config()
--- mark_missing() must follow the validation, so it cannot be called yet. Each function that hands the
--- settings to the script calls it.
+-- mark_missing() must follow the validation, so it cannot be called yet. Each function that hands
+-- the settings to the script calls it.
 local initially_missing = extract_hidden(current)
 
--- Returns the current setting at a dotted path, or nil. A number selects a list element, as in "jobs.1".
+-- Returns the current setting at a dotted path, or nil. A number selects a list element, as in
+-- "jobs.1".
 local function lookup(path)
   local value = current
   for key in path:gmatch "[^.]+" do
@@ -224,16 +231,18 @@ local function copy_without_secrets(values)
   return copy
 end
 
--- Returns nil if the settings cannot be copied, for example because the script has added a function.
+-- Returns nil if the settings cannot be copied, for example because the script has added a
+-- function.
 local function try_copy_without_secrets(values)
   local ok, copy = pcall(copy_without_secrets, values)
   return ok and copy or nil
 end
 
--- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in hides the
--- errors of the enclosing tables, so a second validation leaves the stand-ins unchecked.
--- For example, the stand-in 1 violates `min = 1024` in a job, and the list of jobs is then not checked for
--- duplicate names. The first validation passes no references ({}), so it checks the stand-ins like any value.
+-- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in
+-- hides the errors of the enclosing tables, so a second validation leaves the stand-ins unchecked.
+-- For example, the stand-in 1 violates `min = 1024` in a job, and the list of jobs is then not
+-- checked for duplicate names. The first validation passes no references ({}), so it checks the
+-- stand-ins like any value.
 local function find_public_errors(copy, schema, references)
   local unchecked = {}
   for path, reference in pairs(references) do
@@ -249,9 +258,9 @@ local function find_public_errors(copy, schema, references)
   return is_public
 end
 
--- Publishes the harmless errors of an app with secrets, and returns a message that lists those first. An
--- error cannot quote a secret if it is in the set `is_public`, because it then also occurs without the
--- secrets.
+-- Publishes the harmless errors of an app with secrets, and returns a message that lists those
+-- first. An error cannot quote a secret if it is in the set `is_public`, because it then also
+-- occurs without the secrets.
 local function publish_errors(errors, is_public)
   local public = {}
   local private = {}
@@ -272,8 +281,8 @@ local function publish_errors(errors, is_public)
   return join_errors(public) .. "\n" .. join_errors(private)
 end
 
--- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
--- invalid setting.
+-- Validates the settings and fills in defaults. Returns nil on success, or an error message with
+-- one line per invalid setting.
 local function validate(values, schema)
   -- The copy is made first, because the function of a rule can store a secret in another setting.
   local copy
@@ -315,8 +324,9 @@ end
 
 local has_handler = false
 
--- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a restart.
--- `policy` lets `apps deploy` predict the effect of fn; see moonkeeper.cli.apps.work_changes.
+-- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a
+-- restart. `policy` lets `apps deploy` predict the effect of fn; see
+-- moonkeeper.cli.apps.work_changes.
 local function register(fn, policy)
   if has_handler then
     error("an app can call mk.config.on_change or reconcile only once", 3)
@@ -348,8 +358,9 @@ function config.on_change(fn)
   register(fn, {})
 end
 
--- Like on_change, for an fn that itself starts, changes and stops the elements of a setting. `apps deploy`
--- names the elements by their field `key` or, if that is nil, by their keys in the setting.
+-- Like on_change, for an fn that itself starts, changes and stops the elements of a setting.
+-- `apps deploy` names the elements by their field `key` or, if that is nil, by their keys in the
+-- setting.
 ---@param opts { updates: boolean?, fixed: string[]? }? `updates` is true if fn changes an element without
 --- restarting it. A change of a `fixed` setting restarts the app.
 function config.on_list_change(setting, key, fn, opts)
@@ -386,7 +397,8 @@ local action_types = {
   check = "function",
 }
 
--- Starts an instance for each element of a list setting and updates the instances when the list changes.
+-- Starts an instance for each element of a list setting and updates the instances when the list
+-- changes.
 function config.reconcile(setting, actions)
   names.check_options(actions, action_types, 2)
   local has_required_actions = actions and actions.start and actions.stop

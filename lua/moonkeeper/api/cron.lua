@@ -1,4 +1,5 @@
--- mk.cron: cron expressions. See lua/reference/tasks.md for the syntax and daylight saving time rules.
+-- mk.cron: cron expressions. See lua/reference/tasks.md for the syntax and daylight saving time
+-- rules.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 

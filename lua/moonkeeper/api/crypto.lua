@@ -19,7 +19,8 @@ local function check_data(data)
   end
 end
 
--- Returns a hash of the data, or its HMAC if there is a key. With `rounds`, returns one block of PBKDF2.
+-- Returns a hash of the data, or its HMAC if there is a key. With `rounds`, returns one block of
+-- PBKDF2.
 local function compute(algorithm, data, key, rounds)
   -- step() does a part of the work, and returns the digest after the last part.
   local step = core.crypto.digester(algorithm, data, key, rounds)
@@ -49,8 +50,9 @@ local function is_positive_integer(value)
   return math.type(value) == "integer" and value >= 1
 end
 
--- Derives `size` bytes (RFC 8018, 5.2). Each block is one digest long, and is computed from the salt followed
--- by the block's number. For example, 40 bytes with SHA-256 take two blocks of 32 bytes.
+-- Derives `size` bytes (RFC 8018, 5.2). Each block is one digest long, and is computed from the
+-- salt followed by the block's number. For example, 40 bytes with SHA-256 take two blocks of 32
+-- bytes.
 function crypto.pbkdf2(algorithm, password, salt, iterations, size)
   check_algorithm(algorithm)
   if type(password) ~= "string" or type(salt) ~= "string" then

@@ -1,10 +1,10 @@
 -- mk.exec: child processes. A process is owned by the task that started it. When that task
 -- finishes, the process is stopped, gracefully if time permits.
 --
--- spawn() and run() both call start(), which creates an exec.Process (`p` throughout). A process that is
--- started under a lease is killed before that lease expires. If a callback of exclusive work starts it, it is
--- listed under a *keeper* within that work (src/script/tasks/exclusive.h). defer() only registers a command,
--- which runs when the work ends.
+-- spawn() and run() both call start(), which creates an exec.Process (`p` throughout). A process
+-- that is started under a lease is killed before that lease expires. If a callback of exclusive
+-- work starts it, it is listed under a *keeper* within that work (src/script/tasks/exclusive.h).
+-- defer() only registers a command, which runs when the work ends.
 local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -24,7 +24,8 @@ local exec =
 
 local STOP_SIGNAL = "TERM"
 local STOP_MS = 5000
--- timeout_ms also limits the start of a program. On a busy host, a short limit must not fail that start.
+-- timeout_ms also limits the start of a program. On a busy host, a short limit must not fail that
+-- start.
 local START_MIN_MS = 1000
 
 -- Options -----------------------------------------------------------------------------------------
@@ -147,8 +148,8 @@ local function finish_output(processes)
   end
 end
 
--- Ends the output of the current task's programs, which have exited. Raises an error of on_output that the
--- task has not received, unless the task has already failed.
+-- Ends the output of the current task's programs, which have exited. Raises an error of on_output
+-- that the task has not received, unless the task has already failed.
 local function conclude(processes)
   for _, p in ipairs(processes) do
     process.cancel_on_output(p, "the task of the program has ended")
@@ -162,9 +163,10 @@ end
 
 -- Stops the processes of `owner` when the current task ends.
 --
--- If the task is succeeding, on_output must still receive the rest of the output, which can take longer than
--- a deferred function may run. A child with the role "work" therefore waits for those calls. A task waits for
--- such a child between two deferred functions, where their time limit does not apply.
+-- If the task is succeeding, on_output must still receive the rest of the output, which can take
+-- longer than a deferred function may run. A child with the role "work" therefore waits for those
+-- calls. A task waits for such a child between two deferred functions, where their time limit does
+-- not apply.
 local function stop_with_current_task(owner)
   task.defer(function()
     has_deferred_stop[owner] = nil -- A later deferred function may start another program.
@@ -206,12 +208,13 @@ end
 
 local keepers = setmetatable({}, { __mode = "k" }) -- by the task whose programs they own
 
--- The function of a keeper. It ends with `caller`, or is canceled when the exclusive work ends, and the
--- programs stop in either case. Before they do, each program that is cut short gets a `stop_error`, so that
--- the caller does not take its exit for a success.
+-- The function of a keeper. It ends with `caller`, or is canceled when the exclusive work ends, and
+-- the programs stop in either case. Before they do, each program that is cut short gets a
+-- `stop_error`, so that the caller does not take its exit for a success.
 local function keep_programs(caller)
   local keeper = core.current()
-  stop_with_current_task(keeper) -- register() does the same in the caller, which thus waits for the stop.
+  -- register() does the same in the caller, which thus waits for the stop.
+  stop_with_current_task(keeper)
   local _ <close> = setmetatable({}, {
     __close = function()
       keepers[caller] = nil
@@ -227,8 +230,8 @@ local function keep_programs(caller)
   core.wait_task(caller)
 end
 
--- Returns the keeper of the current task, which is started if necessary, or nil if the task needs none.
--- Raises an error if the exclusive work has already ended.
+-- Returns the keeper of the current task, which is started if necessary, or nil if the task needs
+-- none. Raises an error if the exclusive work has already ended.
 local function ensure_keeper(program)
   if not core.needs_keeper() then
     return nil
@@ -245,8 +248,8 @@ end
 
 -- Starting ----------------------------------------------------------------------------------------
 
--- Returns the options for core.process_start(). `output` is as in start(), and `lease` is the lease that the
--- caller holds, if any.
+-- Returns the options for core.process_start(). `output` is as in start(), and `lease` is the lease
+-- that the caller holds, if any.
 local function build_spec(opts, output, lease)
   local env = lease and lease:environment(opts.env) or opts.env
   local spec = {
@@ -273,8 +276,9 @@ local function build_spec(opts, output, lease)
   return spec
 end
 
--- Puts a program that is about to start under the locks that the task has acquired: `spec` gets their
--- earliest deadline, and an ID by which they track the program. Returns their leases, or nil and an error.
+-- Puts a program that is about to start under the locks that the task has acquired: `spec` gets
+-- their earliest deadline, and an ID by which they track the program. Returns their leases, or nil
+-- and an error.
 local function apply_holds(spec, program)
   local leases = {}
   for i, hold in ipairs(holds.list()) do
@@ -292,8 +296,8 @@ local function apply_holds(spec, program)
   return leases
 end
 
--- Converts the results of core.process_start() to { handle, pid, starter }, or nil and an error. `starter` is
--- the current task, or nil if the process belongs to the app.
+-- Converts the results of core.process_start() to { handle, pid, starter }, or nil and an error.
+-- `starter` is the current task, or nil if the process belongs to the app.
 local function describe_start(handle, ...)
   if not handle then
     local err = ...
@@ -303,8 +307,9 @@ local function describe_start(handle, ...)
   return { handle = handle, pid = pid, starter = is_owned_by_task and core.current() or nil }
 end
 
--- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error. `output` has
--- the treatment of `stdout` and `stderr`, with the caller's defaults applied, and an optional `sink`.
+-- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error.
+-- `output` has the treatment of `stdout` and `stderr`, with the caller's defaults applied, and an
+-- optional `sink`.
 local function start(argv, opts, output)
   local err = account.find_error(opts.user, argv[1])
   if err then
@@ -355,8 +360,8 @@ function exec.spawn(argv, opts)
   return exec.spawn_with_sink(argv, opts)
 end
 
--- Like spawn(), and passes the logged streams to sink(data) in place of on_output. Unlike that function, a
--- sink also receives what the program prints after the task has been canceled.
+-- Like spawn(), and passes the logged streams to sink(data) in place of on_output. Unlike that
+-- function, a sink also receives what the program prints after the task has been canceled.
 function exec.spawn_with_sink(argv, opts, sink)
   opts = opts or {}
   check_args(argv, opts, 2)
@@ -397,8 +402,8 @@ local function describe_failure(result)
   end
 end
 
--- Implements the option `check`. The error output goes only to the log, because errors are visible to
--- users who may not read logs.
+-- Implements the option `check`. The error output goes only to the log, because errors are visible
+-- to users who may not read logs.
 local function check_result(p, result)
   local failure = describe_failure(result)
   if not failure then
@@ -419,7 +424,8 @@ local function check_result(p, result)
 end
 
 -- Runs a program to completion. Returns an mk.RunResult, or nil and an error if the program cannot
--- be started. Output is captured by default. With `check`, raises every failure, and logs stderr by default.
+-- be started. Output is captured by default. With `check`, raises every failure, and logs stderr by
+-- default.
 function exec.run(argv, opts)
   opts = opts or {}
   check_args(argv, opts, 2)
@@ -447,8 +453,8 @@ end
 
 -- Cleanup commands --------------------------------------------------------------------------------
 
--- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so
--- that the caller does not make a change that would never be cleaned up.
+-- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an
+-- error, so that the caller does not make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
   names.check_options(opts, defer_option_types, 2)

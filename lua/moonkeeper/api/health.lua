@@ -1,12 +1,13 @@
 -- mk.health: problems that an app reports, directly or through a periodic check.
 --
--- A monitor calls a check function, which returns problems by key. Each result replaces the previous one. A
--- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled
--- scripts can set `unstable_code` to "no_standby" or "work_at_risk", which replaces the code app_report.
+-- A monitor calls a check function, which returns problems by key. Each result replaces the
+-- previous one. A problem with `after_ms` is reported only when it has lasted that long. Built-in
+-- modules and bundled scripts can set `unstable_code` to "no_standby" or "work_at_risk", which
+-- replaces the code app_report.
 --
--- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. On a node
--- that does not apply the log, that state is out of date. Such a node raises no new inferred problem, and
--- keeps its existing ones.
+-- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. On a
+-- node that does not apply the log, that state is out of date. Such a node raises no new inferred
+-- problem, and keeps its existing ones.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -16,7 +17,8 @@ local watch = require "moonkeeper.api.watch"
 
 local INTERVAL_MS = 5000
 local HANG_MS = 30000 -- Without a quorum, a correct check can wait for several timeouts.
-local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
+-- check interval while a problem has after_ms set or the check result is unknown
+local RECHECK_MS = 1000
 local BARRIER_MS = 1000
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
@@ -71,7 +73,8 @@ function health.publish(field, value)
   if names.is_one_of(field, RESERVED_FIELDS) then
     error(("the field %s is reserved"):format(field), 2)
   end
-  -- The status encloses the value in further tables. Doing so here rejects a value that is nested too deeply.
+  -- The status encloses the value in further tables. Doing so here rejects a value that is nested
+  -- too deeply.
   if #core.msgpack.encode { { { { value } } } } > FIELD_BYTES_MAX then
     error(("the value exceeds %d KiB"):format(FIELD_BYTES_MAX >> 10), 2)
   end
@@ -99,8 +102,9 @@ function Monitor:wake()
   self.changed:set()
 end
 
--- Records when each problem first appeared, and forgets the absent ones. Returns the keys of the *due*
--- problems, which have lasted for after_ms or are already reported, and whether any problem has after_ms set.
+-- Records when each problem first appeared, and forgets the absent ones. Returns the keys of the
+-- *due* problems, which have lasted for after_ms or are already reported, and whether any problem
+-- has after_ms set.
 ---@param self health.Monitor
 local function track_due(self, problems)
   local now_ms = core.now_ms()
@@ -121,8 +125,9 @@ local function track_due(self, problems)
   return due, has_delay
 end
 
--- Puts the reported problems first, because a problem that is displaced would appear to be resolved. Errors
--- precede warnings, and the keys decide the rest, so that all nodes tend to report the same problems.
+-- Puts the reported problems first, because a problem that is displaced would appear to be
+-- resolved. Errors precede warnings, and the keys decide the rest, so that all nodes tend to report
+-- the same problems.
 ---@param self health.Monitor
 local function prioritize(self, keys, problems)
   local reported = {}
@@ -168,8 +173,9 @@ local function summarize_rest(keys, problems)
   }
 end
 
--- Waits for a barrier, which succeeds only if the node applies the log. Returns true if it succeeds, and the
--- previous one did not fail. If the node has only just caught up, the check has still seen the old state.
+-- Waits for a barrier, which succeeds only if the node applies the log. Returns true if it
+-- succeeds, and the previous one did not fail. If the node has only just caught up, the check has
+-- still seen the old state.
 ---@param self health.Monitor
 local function confirm_state(self)
   local was_behind = self.was_behind
@@ -177,9 +183,9 @@ local function confirm_state(self)
   return not self.was_behind and not was_behind
 end
 
--- An inferred problem that is new, or has a new severity, may result from an outdated state. Unless the state
--- is confirmed, this function replaces each such entry of `problems` with its previous report, or removes it
--- if there is none. Returns true if it has done so.
+-- An inferred problem that is new, or has a new severity, may result from an outdated state. Unless
+-- the state is confirmed, this function replaces each such entry of `problems` with its previous
+-- report, or removes it if there is none. Returns true if it has done so.
 ---@param self health.Monitor
 local function revert_unconfirmed(self, problems)
   local new = {}
@@ -229,14 +235,14 @@ local function replace_problems(self, problems)
   return has_delay or is_unconfirmed
 end
 
--- Runs the check after each interval or wake(). `work_id` identifies the exclusive work, if any, that has
--- created the monitor; see src/script/tasks/exclusive.h.
+-- Runs the check after each interval or wake(). `work_id` identifies the exclusive work, if any,
+-- that has created the monitor; see src/script/tasks/exclusive.h.
 ---@param self health.Monitor
 local function check_loop(self, check, interval_ms, work_id)
   core.set_work_id(work_id)
   local wait_ms
-  -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes HANG_MS,
-  -- a problem is reported with the source line of `check`.
+  -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes
+  -- HANG_MS, a problem is reported with the source line of `check`.
   local call = callback.periodic("health monitor", check, HANG_MS, function()
     local problems = callback.call(check)
     local must_recheck = true -- A check that returns nil could not determine the problems.
@@ -270,8 +276,8 @@ local function watch_loop(self, prefix)
   end
 end
 
--- Calls the check function periodically and replaces the reported problems with the problems that the
--- function returns.
+-- Calls the check function periodically and replaces the reported problems with the problems that
+-- the function returns.
 function health.monitor(check, opts)
   if type(check) ~= "function" then
     error("monitor(check, opts): check must be a function", 2)

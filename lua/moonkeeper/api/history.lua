@@ -6,8 +6,8 @@ local summarize = require "moonkeeper.util.summarize"
 
 local KIND_BYTES_MAX = 32
 local SUBJECT_BYTES_MAX = 255
--- submit() queues an event for the *recorder*, the part of the app manager that writes the history. All apps
--- share that queue, so a single app must not be able to fill it.
+-- submit() queues an event for the *recorder*, the part of the app manager that writes the history.
+-- All apps share that queue, so a single app must not be able to fill it.
 local EVENTS_PER_SECOND_MAX = 200
 local WINDOW_MS = 1000
 
@@ -18,8 +18,8 @@ local option_types = { subject = "string", severity = { "info", "warning", "erro
 local window_end_ms = math.mininteger
 local window_count = 0 -- events in the window, including the dropped ones
 
--- Counts an event, and returns false if it exceeds this app's rate limit. The first such event in a window
--- adds a warning to the history.
+-- Counts an event, and returns false if it exceeds this app's rate limit. The first such event in a
+-- window adds a warning to the history.
 local function admit()
   local now_ms = core.now_ms()
   if now_ms >= window_end_ms then

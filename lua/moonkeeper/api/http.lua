@@ -1,10 +1,11 @@
 -- mk.http: HTTP client and server routes.
 --
 -- This module validates arguments and converts headers, which are tables for scripts, but lists of
--- alternating names and values for the C code. A response with any status is a success, unless the request
--- has the option `check`.
+-- alternating names and values for the C code. A response with any status is a success, unless the
+-- request has the option `check`.
 --
--- Such a list is called `fields`. An argument `level` selects the caller that an error blames, as in error().
+-- Such a list is called `fields`. An argument `level` selects the caller that an error blames, as
+-- in error().
 local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.api.json"
@@ -165,8 +166,8 @@ end
 
 -- Client ------------------------------------------------------------------------------------------
 
--- Returns the error message for the option `check`, and allows `failure` to be published. The message names
--- only the host, because the other parts of a URL can contain credentials.
+-- Returns the error message for the option `check`, and allows `failure` to be published. The
+-- message names only the host, because the other parts of a URL can contain credentials.
 local function publish_failure(method, url, failure)
   local authority = url:match "^%a+://([^/?#]+)" or "an invalid URL"
   local host = authority:gsub("^.*@", "")
@@ -186,8 +187,8 @@ local function raise_no_response(method, url, err)
   error(core.error(err.code, ("%s: %s"):format(message, err.message)))
 end
 
--- Returns { status, fields, body } as a list, or nil and an error. Reading the TLS files counts toward the
--- timeout.
+-- Returns { status, fields, body } as a list, or nil and an error. Reading the TLS files counts
+-- toward the timeout.
 local function send_request(method, url, fields, body, opts)
   local timeout_ms = math.ceil(opts.timeout_ms or TIMEOUT_MS)
   local pems = NO_FILES
@@ -286,7 +287,8 @@ local TOO_MANY_PARAMETERS = {
   body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX),
 }
 
--- Decodes a name or value of a query, in which a plus sign is a space. A malformed escape is left as it is.
+-- Decodes a name or value of a query, in which a plus sign is a space. A malformed escape is left
+-- as it is.
 local function url_decode(text)
   return (
     text:gsub("+", " "):gsub("%%(%x%x)", function(digits)
@@ -316,8 +318,8 @@ local function parse_query(text)
   return query
 end
 
--- Streams a response whose body is a function. Returns a status, the response trailers (in place of headers)
--- and an empty body.
+-- Streams a response whose body is a function. Returns a status, the response trailers (in place of
+-- headers) and an empty body.
 local function stream_response(res, fields)
   local stream, err = core.http_stream(res.status or 200, fields)
   if not stream then

@@ -1,4 +1,5 @@
--- mk.json. Conversions run in short steps, between which the task can be preempted like any other Lua code.
+-- mk.json. Conversions run in short steps, between which the task can be preempted like any other
+-- Lua code.
 local core = require "moonkeeper.core"
 
 local json = { decode = core.json.decode }

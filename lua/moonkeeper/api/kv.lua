@@ -1,7 +1,8 @@
 -- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
 --
--- A write is a command of that state machine. A read of a key's current value is a query, and other reads
--- use the node's `range` method. Invalid arguments raise an error; other failures return nil and an error.
+-- A write is a command of that state machine. A read of a key's current value is a query, and other
+-- reads use the node's `range` method. Invalid arguments raise an error; other failures return nil
+-- and an error.
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.util.cursor"
 local names = require "moonkeeper.util.names"
@@ -42,8 +43,8 @@ local count_options =
 local list_options =
   extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
 
--- These options are passed to the state machine as arguments. All other options apply to the proposal or read
--- request itself.
+-- These options are passed to the state machine as arguments. All other options apply to the
+-- proposal or read request itself.
 local is_machine_argument = {
   if_version = true,
   lease = true,
@@ -73,8 +74,8 @@ local function unwrap_lease(lease)
   return lease
 end
 
--- Copies the options that are meant for the state machine into `args`, where they override any defaults.
--- Returns the remaining options, which apply to the request.
+-- Copies the options that are meant for the state machine into `args`, where they override any
+-- defaults. Returns the remaining options, which apply to the request.
 local function distribute_options(opts, args)
   local request_opts = {}
   for name, value in pairs(opts or {}) do
@@ -89,14 +90,16 @@ local function distribute_options(opts, args)
   return request_opts
 end
 
--- Returns the default of the option `reserve`, which lets a write use an allowance beyond the storage quota
--- for small bookkeeping records. A subscription handler gets it, because a full backlog or quota would
--- otherwise prevent the handler from finishing the batch that frees the space.
+-- Returns the default of the option `reserve`, which lets a write use an allowance beyond the
+-- storage quota for small bookkeeping records. A subscription handler gets it, because a full
+-- backlog or quota would otherwise prevent the handler from finishing the batch that frees the
+-- space.
 local function default_reserve()
   return subscription.is_in_handler()
 end
 
--- Returns the arguments that select a key range: either a prefix or the half-open interval {from =, to =}.
+-- Returns the arguments that select a key range: either a prefix or the half-open interval {from =,
+-- to =}.
 local function range_arguments(keys)
   if type(keys) == "table" then
     names.check_options(keys, { from = "string", to = "string" }, 3)
@@ -154,8 +157,8 @@ local function drop_null_previous(result, ...)
   return result, ...
 end
 
--- Stores a value. Returns the result of the command, or nil and an error. With opts.previous, the result
--- has the replaced record, if any, in `previous`.
+-- Stores a value. Returns the result of the command, or nil and an error. With opts.previous, the
+-- result has the replaced record, if any, in `previous`.
 function kv.set(key, value, opts)
   check_key(key)
   names.check_options(opts, set_options, 2)
@@ -164,7 +167,8 @@ function kv.set(key, value, opts)
   return drop_null_previous(raft.propose("kv", "set", args, request_opts))
 end
 
--- Deletes a key. Returns the result of the command, or nil and an error. opts.previous is as in kv.set().
+-- Deletes a key. Returns the result of the command, or nil and an error. opts.previous is as in
+-- kv.set().
 function kv.delete(key, opts)
   check_key(key)
   names.check_options(opts, write_options, 2)
@@ -203,8 +207,8 @@ function kv.delete_range(keys, opts)
   return raft.propose("kv", "delete_range", args, request_opts)
 end
 
--- Returns a copy of the operations with lease objects replaced by their IDs. `level` is the stack level
--- of the script's call, for errors.
+-- Returns a copy of the operations with lease objects replaced by their IDs. `level` is the stack
+-- level of the script's call, for errors.
 local function normalize_ops(ops, level)
   local normalized = {}
   for i, op in ipairs(ops) do
@@ -243,8 +247,9 @@ local function normalize_ops(ops, level)
   return core.array(normalized)
 end
 
--- Runs operations atomically. Returns { succeeded, results, index }, or nil and an error. A failed comparison
--- is the error "conflict", unless opts.otherwise is given: then those operations run, with succeeded = false.
+-- Runs operations atomically. Returns { succeeded, results, index }, or nil and an error. A failed
+-- comparison is the error "conflict", unless opts.otherwise is given: then those operations run,
+-- with succeeded = false.
 function kv.txn(ops, opts)
   if type(ops) ~= "table" then
     error("txn(ops): ops must be a list of operations", 2)
@@ -262,12 +267,14 @@ function kv.txn(ops, opts)
   return result
 end
 
--- Appends the records of a page to items. Returns an error or nil. Tables arrive encoded and are decoded one
--- at a time, because values that are each within the limits of the decoder could exceed them together.
+-- Appends the records of a page to items. Returns an error or nil. Tables arrive encoded and are
+-- decoded one at a time, because values that are each within the limits of the decoder could exceed
+-- them together.
 local function add_page(items, page)
   for _, item in ipairs(page.items) do
     if type(item.value) == "table" then
-      -- An encoded table is wrapped as { MESSAGEPACK }, which distinguishes it from a stored string.
+      -- An encoded table is wrapped as { MESSAGEPACK }, which distinguishes it from a stored
+      -- string.
       local value, err = core.decode_stored(item.value[1])
       if not value then
         return err

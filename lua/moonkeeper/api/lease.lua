@@ -1,13 +1,13 @@
 -- mk.lease: leases. Keys attached to a lease are deleted when the lease expires.
 --
--- The kv state machine expires a lease one TTL after its last renewal. The TTL is measured in cluster time,
--- which pauses during elections. The owner measures the TTL from the moment it sent the renewal and allows
--- for clock drift (api/lease/budget.lua), so the lease expires locally first. If the node exits, its peers
--- release the lease early (src/node/requests/script_leases.h).
+-- The kv state machine expires a lease one TTL after its last renewal. The TTL is measured in
+-- cluster time, which pauses during elections. The owner measures the TTL from the moment it sent
+-- the renewal and allows for clock drift (api/lease/budget.lua), so the lease expires locally
+-- first. If the node exits, its peers release the lease early (src/node/requests/script_leases.h).
 --
--- Lease:run() puts work under a lease. The lease is then "active", "stopping" once the work has been
--- told to stop, and "released" after the work and its cleanup. Work can take another lease, which is
--- then an inner lease of the enclosing, outer one. A lease has three local time limits:
+-- Lease:run() puts work under a lease. The lease is then "active", "stopping" once the work has
+-- been told to stop, and "released" after the work and its cleanup. Work can take another lease,
+-- which is then an inner lease of the enclosing, outer one. A lease has three local time limits:
 --
 --   until_ms        end of its validity, regardless of the outer lease
 --   expiry_ms()     the same, but no later than the deadline of the outer lease
@@ -66,14 +66,14 @@ local Lease = { run = holder.run, cancel_work = holder.cancel }
 Lease.__index = Lease
 Lease.__name = "lease"
 
--- ---- validity ------------------------------------------------------------------------------------
+-- ---- validity -----------------------------------------------------------------------------------
 
 function Lease:remaining_ms()
   return self.expired and 0 or math.max(0, self.until_ms - core.now_ms())
 end
 
--- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again, because
--- this method ends a lease whose time has run out.
+-- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again,
+-- because this method ends a lease whose time has run out.
 function Lease:is_valid()
   if not self.expired and core.now_ms() >= self.until_ms then
     self:finish()
@@ -122,15 +122,15 @@ function Lease:set_holder(held, on_loss)
   core.observe_lease(self.description, HELD, held.key, held.token)
 end
 
--- Keeps the lease valid until it is released or the cluster reports its end. Work under it can therefore
--- overlap with the next holder's work.
+-- Keeps the lease valid until it is released or the cluster reports its end. Work under it can
+-- therefore overlap with the next holder's work.
 function Lease:waive_exclusivity()
   self.is_nonexclusive = true
   self.until_ms = core.now_ms() + FOREVER_MS
 end
 
--- Ends the lease on this node: it becomes invalid and is no longer renewed. May be called repeatedly.
--- `is_revoked` is true if the cluster has ended it first.
+-- Ends the lease on this node: it becomes invalid and is no longer renewed. May be called
+-- repeatedly. `is_revoked` is true if the cluster has ended it first.
 function Lease:finish(is_revoked)
   -- The release waits for an unkillable process until the lease expires, so it needs a real expiry.
   if self.is_nonexclusive then
@@ -173,9 +173,10 @@ function Lease:wait_renewal(ms)
   return self:is_valid() and self.renewal:wait(ms) and self:is_valid()
 end
 
--- ---- processes -----------------------------------------------------------------------------------
+-- ---- processes ----------------------------------------------------------------------------------
 
--- Returns the time by which all work and cleanup must be finished, taking enclosing leases into account.
+-- Returns the time by which all work and cleanup must be finished, taking enclosing leases into
+-- account.
 function Lease:expiry_ms()
   if self.outer then
     return math.min(self.until_ms, self.outer:deadline_ms())
@@ -201,7 +202,8 @@ function Lease:scopes()
   return { self.scope }
 end
 
--- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
+-- Returns the environment of a program under this lease, with the token of the innermost lock or
+-- singleton.
 -- A token that the caller has put in `env` is kept. Does not modify `env`.
 function Lease:environment(env)
   if not self.holder then
@@ -243,7 +245,8 @@ local function update_deadlines(self)
       core.process_set_deadline(command.handle, self:cleanup_deadline_ms(command))
     end
   end
-  -- The host enforces this deadline itself, because no other task can run while the work is computing.
+  -- The host enforces this deadline itself, because no other task can run while the work is
+  -- computing.
   if self.work and not self.expired then
     local cancels_at_deadline = not self.grace_ms
     core.set_expiry(self.work, deadline_ms, self.grace_ms, cancels_at_deadline)
@@ -254,8 +257,8 @@ local function update_deadlines(self)
   self.changed:set()
 end
 
--- Passes the current deadlines to the process supervisors, which enforce the deadlines even if the node hangs
--- or crashes.
+-- Passes the current deadlines to the process supervisors, which enforce the deadlines even if the
+-- node hangs or crashes.
 function Lease:update_deadlines()
   core.call_atomic(update_deadlines, self)
 end
@@ -281,7 +284,8 @@ function Lease:bind_process(process)
   core.call_atomic(bind_process, self, process)
 end
 
--- Lets the processes outlive this lease, unless it has already ended. Their other leases still apply.
+-- Lets the processes outlive this lease, unless it has already ended. Their other leases still
+-- apply.
 function Lease:detach_processes()
   if self:is_valid() then
     self.is_detached = true
@@ -296,11 +300,12 @@ function Lease:kill_processes()
   end
 end
 
--- ---- renewal -------------------------------------------------------------------------------------
+-- ---- renewal ------------------------------------------------------------------------------------
 
 ---@param self lease.Lease
 local function extend(self, until_ms)
-  -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
+  -- A deadline that has passed cannot be extended, because the supervisors may already have
+  -- enforced it.
   if not self:is_valid() or core.now_ms() >= self:deadline_ms() then
     return self:finish()
   end
@@ -346,7 +351,7 @@ function Lease:set_ttl(ttl_ms, relaxed)
   self:renew_soon()
 end
 
--- ---- granting and revoking -----------------------------------------------------------------------
+-- ---- granting and revoking ----------------------------------------------------------------------
 
 -- Names a key without a lease that ensure_revocation() also deletes; see singleton.starts.
 function Lease:set_start_key(key)
@@ -359,17 +364,19 @@ local function describe_revocation(self)
   return { id = self.id, key = self.key, start_key = self.start_key }
 end
 
--- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
--- restart of the node; see apps.manager.revocations. Nothing may depend on the lease anymore.
+-- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even
+-- after a restart of the node; see apps.manager.revocations. Nothing may depend on the lease
+-- anymore.
 function Lease:ensure_revocation()
   if self.key then
     core.emit(REVOCATION_EVENT, describe_revocation(self))
   end
 end
 
--- Ends the lease on this node before its revocation is proposed. The key of a lock or singleton blocks other
--- nodes, so the app manager must take over if that proposal fails. If a failure is likely, this function asks
--- the app manager at once. Returns true if the caller has to ask it after a failure.
+-- Ends the lease on this node before its revocation is proposed. The key of a lock or singleton
+-- blocks other nodes, so the app manager must take over if that proposal fails. If a failure is
+-- likely, this function asks the app manager at once. Returns true if the caller has to ask it
+-- after a failure.
 ---@param self lease.Lease
 local function prepare_revocation(self)
   self:finish()
@@ -397,8 +404,8 @@ function Lease:send_revocation()
   end)
 end
 
--- Proposes the revocation and waits for one attempt. Returns true, or nil and an error. It cannot fail for
--- a lock or singleton, because the app manager makes the further attempts.
+-- Proposes the revocation and waits for one attempt. Returns true, or nil and an error. It cannot
+-- fail for a lock or singleton, because the app manager makes the further attempts.
 function Lease:await_revocation()
   local needs_fallback = prepare_revocation(self)
   local revoked, err
@@ -409,7 +416,8 @@ function Lease:await_revocation()
       end
     end,
   })
-  -- The app manager makes any further attempts for a lock or singleton, so the default timeout suffices.
+  -- The app manager makes any further attempts for a lock or singleton, so the default timeout
+  -- suffices.
   local opts = self.key and {} or request_timeout.apply()
   revoked, err = core.request("propose", "kv", "lease_revoke", { id = self.id }, opts)
   if revoked or self.key then
@@ -418,8 +426,8 @@ function Lease:await_revocation()
   return nil, err
 end
 
--- Revokes the lease and deletes its keys. If the lease protects work, this method stops that work instead,
--- and the lease is revoked afterward.
+-- Revokes the lease and deletes its keys. If the lease protects work, this method stops that work
+-- instead, and the lease is revoked afterward.
 function Lease:revoke()
   if self.work then
     holder.stop(self, core.error("canceled", self.description .. " was released"))
@@ -434,8 +442,8 @@ function Lease:__close()
   if self.work or self.is_revoking then
     return
   end
-  -- The lease of a lock or singleton is revoked even after it has ended on this node. Cluster time does not
-  -- advance without a quorum, so its key can still block others.
+  -- The lease of a lock or singleton is revoked even after it has ended on this node. Cluster time
+  -- does not advance without a quorum, so its key can still block others.
   if not self.expired or self.key then
     self:send_revocation()
   end
@@ -451,7 +459,8 @@ for name, kind in pairs(options.propose) do
   grant_options[name] = kind
 end
 
-local exit_hash -- hash of this node process's exit proof, which releases the leases that are bound to it
+-- hash of this node process's exit proof, which releases the leases that are bound to it
+local exit_hash
 local app_renewer = new_renewer(core.start_shared)
 
 local function new_lease(ttl_ms, opts)
@@ -478,7 +487,8 @@ local function new_lease(ttl_ms, opts)
   }, Lease)
 end
 
--- Creates a lease that is renewed for as long as the calling task runs, or its map if it is a call of one.
+-- Creates a lease that is renewed for as long as the calling task runs, or its map if it is a call
+-- of one.
 function lease.grant(ttl_ms, opts)
   if math.type(ttl_ms) ~= "integer" then
     error("grant(ttl_ms): ttl_ms must be an integer", 2)

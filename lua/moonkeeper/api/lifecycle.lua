@@ -1,4 +1,5 @@
--- Stops an app's processes and exclusive work when its generation ends, and implements mk.on_remove.
+-- Stops an app's processes and exclusive work when its generation ends, and implements
+-- mk.on_remove.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"

@@ -3,11 +3,11 @@
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
 -- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
 --
--- A contender is "far" while at least FRONT_SIZE keys precede its ticket, then waits at the front, and
--- finally holds the lock. Ending the lease deletes the ticket.
+-- A contender is "far" while at least FRONT_SIZE keys precede its ticket, then waits at the front,
+-- and finally holds the lock. Ending the lease deletes the ticket.
 --
--- A waiter's lease is on standby (api/lease/renewer.lua). A node that cannot apply entries would never notice
--- its turn, so its ticket must expire instead of blocking the queue.
+-- A waiter's lease is on standby (api/lease/renewer.lua). A node that cannot apply entries would
+-- never notice its turn, so its ticket must expire instead of blocking the queue.
 --
 -- Queries read the local state. With `index = token`, they first wait until it includes our ticket.
 local budget = require "moonkeeper.api.lease.budget"
@@ -31,16 +31,18 @@ local QUEUE_TTL_MIN_MS = 60000
 local QUEUE_TTL_OUTAGES = 7 -- see queue_ttl_ms()
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
-local MONITOR_PAUSE_MS = 1000 -- time before a holder first reads its ticket, and after a failed read
+-- time before a holder first reads its ticket, and after a failed read
+local MONITOR_PAUSE_MS = 1000
 local DEADLOCK_CHECK_MS = 500 -- maximum interval between checks for a request under the same lock
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
-local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
+-- log entries before a ticket in which to seek its predecessor
+local LOOKBACK_DISTANCES = { 64, 512 }
 local WARNING_KEY = "abandoned lock"
 local WARNING_MS = 10 * 60000 -- how long `status` shows the last abandoned lock
 
 local lock = {}
 
--- ---- holding and releasing ------------------------------------------------------------------------
+-- ---- holding and releasing ----------------------------------------------------------------------
 
 --- A contender's record. The caller receives it as the lock once its ticket is first.
 ---@class lock.Lock
@@ -65,9 +67,10 @@ end
 
 function Lock:release()
   if self.hold then
-    -- A release lets running programs continue without the lock. That is wrong for a canceled task that has
-    -- caught the error, as with pcall(mk.exec.run, ...), because its program is still stopping. core.check()
-    -- then raises the error again, and __close keeps the lock until the program exits.
+    -- A release lets running programs continue without the lock. That is wrong for a canceled task
+    -- that has caught the error, as with pcall(mk.exec.run, ...), because its program is still
+    -- stopping. core.check() then raises the error again, and __close keeps the lock until the
+    -- program exits.
     local _ <close> = self
     core.check()
     self.hold:release()
@@ -96,8 +99,8 @@ local function show_warning(name)
   core.health.clear(WARNING_KEY)
 end
 
--- A lock is *abandoned* if its tasks and programs have ended without releasing it. Its expiry stops no work,
--- but the script may still believe that it has the lock.
+-- A lock is *abandoned* if its tasks and programs have ended without releasing it. Its expiry stops
+-- no work, but the script may still believe that it has the lock.
 local function warn_of_abandoned_lock(name)
   core.log("warn", "lock expired because its task ended without releasing or returning it", {
     lock = name,
@@ -152,7 +155,7 @@ local function check_args(name, opts, option_types, level)
   end
 end
 
--- ---- deadlocks -----------------------------------------------------------------------------------
+-- ---- deadlocks ----------------------------------------------------------------------------------
 
 local last_acquired = setmetatable({}, { __mode = "v" }) -- this app's locks, by name
 
@@ -171,7 +174,8 @@ local function check_deadlock(name, line)
   end
 end
 
--- Returns true if the current task runs under a lock with this name, whose holder may later wait for it.
+-- Returns true if the current task runs under a lock with this name, whose holder may later wait
+-- for it.
 local function is_under_lock(name)
   local other = last_acquired[name]
   if not other then
@@ -188,11 +192,12 @@ local function is_under_lock(name)
   return enclosing ~= nil
 end
 
--- ---- waiting in the queue -------------------------------------------------------------------------
+-- ---- waiting in the queue -----------------------------------------------------------------------
 
 -- Returns the TTL of a far waiter, which must keep its place through a tolerated stall.
--- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid locally for
--- only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed.
+-- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid
+-- locally for only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the
+-- renewal to succeed.
 local function queue_ttl_ms(contender)
   local outage_ms = budget.outage_ms(contender.lease.stall_tolerance_ms)
   return math.max(QUEUE_TTL_MIN_MS, QUEUE_TTL_OUTAGES * outage_ms)
@@ -203,9 +208,9 @@ local function is_ticket(key, prefix)
   return #key == #prefix + TICKET_DIGITS
 end
 
--- Scans one page of keys. Returns { ticket, cursor, has_own_ticket }, or nil and an error. `ticket` is the
--- page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once the scan has
--- reached the position of our ticket.
+-- Scans one page of keys. Returns { ticket, cursor, has_own_ticket }, or nil and an error. `ticket`
+-- is the page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once
+-- the scan has reached the position of our ticket.
 local function scan_page(contender, prefix, limit, after)
   local page, err = raft.query(
     "kv",
@@ -245,11 +250,11 @@ local function find_nearby_ticket(contender, prefix)
   return nil
 end
 
--- Returns our place in the queue as { predecessor, is_far, is_deleted }, or nil and an error. `predecessor`
--- is nil if our ticket is first. Otherwise, it is preferably the immediate one, but any earlier ticket
--- is sufficient. `is_far` is true if the first page that has an earlier ticket does not reach ours, which
--- implies that at least FRONT_SIZE keys precede ours. `known_ticket` is an optional predecessor from an
--- earlier call that still exists.
+-- Returns our place in the queue as { predecessor, is_far, is_deleted }, or nil and an error.
+-- `predecessor` is nil if our ticket is first. Otherwise, it is preferably the immediate one, but
+-- any earlier ticket is sufficient. `is_far` is true if the first page that has an earlier ticket
+-- does not reach ours, which implies that at least FRONT_SIZE keys precede ours. `known_ticket` is
+-- an optional predecessor from an earlier call that still exists.
 local function find_place(contender, prefix, known_ticket)
   local cursor
   while true do
@@ -265,7 +270,8 @@ local function find_place(contender, prefix, known_ticket)
       local predecessor = known_ticket or find_nearby_ticket(contender, prefix) or scan.ticket
       return { predecessor = predecessor, is_far = true }
     end
-    -- The page had only other keys, such as the tickets of a lock named NAME/x, so ours may still be first.
+    -- The page had only other keys, such as the tickets of a lock named NAME/x, so ours may still
+    -- be first.
     cursor = scan.cursor
   end
 end
@@ -341,8 +347,8 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
   return nil, core.error("fenced", "lease expired while waiting for the lock")
 end
 
--- Runs as a daemon task while the lock is held. An operator can delete the ticket, which admits the next
--- holder although the lease is still valid. A failed read proves nothing.
+-- Runs as a daemon task while the lock is held. An operator can delete the ticket, which admits the
+-- next holder although the lease is still valid. A failed read proves nothing.
 local function monitor_ticket(contender)
   local ticket = { key = contender.key, version = contender.token }
   local has_ended = contender.lease:wait_end(MONITOR_PAUSE_MS) -- Most locks are released by then.
@@ -360,10 +366,10 @@ local function monitor_ticket(contender)
   end
 end
 
--- ---- acquiring ------------------------------------------------------------------------------------
+-- ---- acquiring ----------------------------------------------------------------------------------
 
--- Revokes the lease of an attempt that has not succeeded. A failed or canceled attempt must remove its
--- ticket, which would otherwise block the queue.
+-- Revokes the lease of an attempt that has not succeeded. A failed or canceled attempt must remove
+-- its ticket, which would otherwise block the queue.
 local Attempt = {
   __close = function(attempt)
     if not attempt.has_succeeded then
@@ -372,13 +378,14 @@ local Attempt = {
   end,
 }
 
--- Creates a ticket and waits until it is first. Returns the lock.Lock, or nil and an error. `line` is the
--- location of the request in the script.
+-- Creates a ticket and waits until it is first. Returns the lock.Lock, or nil and an error. `line`
+-- is the location of the request in the script.
 local function acquire(name, opts, line)
   holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
-  local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms) -- { ttl_ms, renew_ms? }
+  -- { ttl_ms, renew_ms? }
+  local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms)
   -- timeout_ms limits the wait for other holders. Even a free lock takes two writes.
   local request_ms = request_timeout.at_least(opts.timeout_ms)
   local ticket_lease, err =
@@ -392,7 +399,8 @@ local function acquire(name, opts, line)
   )
   local contender = setmetatable({ name = name, line = line, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lease = ticket_lease }, Attempt)
-  ticket_lease.key = prefix -- A proposal that fails can still create a ticket, whose key is then unknown.
+  -- A proposal that fails can still create a ticket, whose key is then unknown.
+  ticket_lease.key = prefix
   local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
     value = core.info().id,
@@ -421,8 +429,8 @@ local function acquire_in_span(name, opts, line)
   return contender, err
 end
 
--- Acquires a lock, waiting up to timeout_ms (default: no limit). api/lease/holds.lua determines what
--- runs under the lock, and for how long it is renewed.
+-- Acquires a lock, waiting up to timeout_ms (default: no limit). api/lease/holds.lua determines
+-- what runs under the lock, and for how long it is renewed.
 function lock.acquire(name, opts)
   opts = opts or {}
   check_args(name, opts, acquire_options, 2)
@@ -434,9 +442,10 @@ function lock.acquire(name, opts)
   return contender
 end
 
--- A call of lock.with(). If a shutdown or a restart of the app cuts it short, an enclosing queue run or
--- commit hook must count as interrupted, whatever the script makes of the error. The call is complete only if
--- its function has ended by itself, or if the caller's timeout_ms has expired before it got the lock.
+-- A call of lock.with(). If a shutdown or a restart of the app cuts it short, an enclosing queue
+-- run or commit hook must count as interrupted, whatever the script makes of the error. The call is
+-- complete only if its function has ended by itself, or if the caller's timeout_ms has expired
+-- before it got the lock.
 local WithCall = {
   __close = function(call)
     local has_ended_by_itself = call.lease and call.lease.has_ended_by_itself
@@ -446,8 +455,8 @@ local WithCall = {
   end,
 }
 
--- Warns about the repeating timers that ended with the lock before their first call, because the script
--- probably expects them to outlive it. Returns its remaining arguments.
+-- Warns about the repeating timers that ended with the lock before their first call, because the
+-- script probably expects them to outlive it. Returns its remaining arguments.
 local function warn_of_unfired_timers(contender, ...)
   for _, line in ipairs(names.sorted_keys(contender.lease.unfired_timers)) do
     core.log(

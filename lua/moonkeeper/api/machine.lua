@@ -1,7 +1,7 @@
 -- mk.machine: user-defined replicated state machines.
 --
--- load() succeeds once the installed version is compatible with the app's source and has migrated its data.
--- If the app can no longer use the state machine afterward, it has a health problem.
+-- load() succeeds once the installed version is compatible with the app's source and has migrated
+-- its data. If the app can no longer use the state machine afterward, it has a health problem.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
@@ -44,8 +44,8 @@ local function fetch_status(name, args, opts)
   return raft.query(name, "mk.status", args, opts)
 end
 
--- Returns a `conflict` error if the app, which was written for `source`, cannot use the installed version.
--- Returns any other error if the query fails, and otherwise nil.
+-- Returns a `conflict` error if the app, which was written for `source`, cannot use the installed
+-- version. Returns any other error if the query fails, and otherwise nil.
 local function check_compatible(name, source)
   local status, err = fetch_status(name, { source = source })
   if not status or not status.incompatibility then
@@ -133,7 +133,8 @@ local function load_machine(file, opts)
   local loaded, load_err = core.request("load", source, request_timeout.apply(opts))
   if not loaded then
     if load_err.code == "conflict" then
-      -- No retry can succeed, and the script may discard the error. `moonkeeper dev` reacts to this line.
+      -- No retry can succeed, and the script may discard the error. `moonkeeper dev` reacts to this
+      -- line.
       core.log("warn", "cannot load a state machine", { file = file, err = load_err.message })
     end
     return nil, load_err

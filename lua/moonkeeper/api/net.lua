@@ -1,12 +1,12 @@
 -- mk.net: outbound sockets with the methods of LuaSocket and OpenResty.
 --
--- A socket object can be connected repeatedly. Each connection is a separate record, so that a call that
--- resumes after a reconnection cannot touch the new one. The runtime closes a connection when the task that
--- created the object finishes (src/script/tasks/socket.h).
+-- A socket object can be connected repeatedly. Each connection is a separate record, so that a call
+-- that resumes after a reconnection cannot touch the new one. The runtime closes a connection when
+-- the task that created the object finishes (src/script/tasks/socket.h).
 --
--- Work under a lease must not communicate after the lease ends, when another node may have taken over.
--- Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the socket's timeout, and
--- the end of the lease, which causes the error `fenced`.
+-- Work under a lease must not communicate after the lease ends, when another node may have taken
+-- over. Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the
+-- socket's timeout, and the end of the lease, which causes the error `fenced`.
 local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
@@ -28,7 +28,7 @@ local UNIX_PORT = 0 -- marks an address as the path of a Unix socket
 
 local usage_error = core.usage_error -- raises an error at the calling line of the script
 
--- ---- arguments -----------------------------------------------------------------------------------
+-- ---- arguments ----------------------------------------------------------------------------------
 
 local function check_options(opts, known)
   local err = names.option_error(opts, known)
@@ -64,8 +64,9 @@ local function split_address(address)
   return address:match "^([^:]+):(%d+)$"
 end
 
--- Accepts (host, port), ("host:port") and ("unix:/path"). Returns { host, port }, which is the path and
--- UNIX_PORT for a Unix socket. A bad address often comes from data, so its error is returned, not raised.
+-- Accepts (host, port), ("host:port") and ("unix:/path"). Returns { host, port }, which is the path
+-- and UNIX_PORT for a Unix socket. A bad address often comes from data, so its error is returned,
+-- not raised.
 local function parse_address(host, port)
   if type(host) ~= "string" then
     usage_error("address must be a string, got " .. type(host))
@@ -124,10 +125,10 @@ local function check_tls(opts)
   return opts
 end
 
--- ---- leases --------------------------------------------------------------------------------------
+-- ---- leases -------------------------------------------------------------------------------------
 
--- Returns the deadline of a lease, or nil if there is no lease. If the lease or an enclosing one has already
--- ended, returns 0, which is a time in the past.
+-- Returns the deadline of a lease, or nil if there is no lease. If the lease or an enclosing one
+-- has already ended, returns 0, which is a time in the past.
 local function get_deadline_ms(lease)
   if not lease then
     return nil
@@ -142,7 +143,8 @@ local function get_deadline_ms(lease)
   return lease:deadline_ms()
 end
 
--- Returns the earliest deadline among the leases of the socket's owner and of the calling task, or nil.
+-- Returns the earliest deadline among the leases of the socket's owner and of the calling task, or
+-- nil.
 local function get_lease_end_ms(connection)
   local owner_ms = get_deadline_ms(connection.lease)
   local caller_ms = get_deadline_ms(core.lookup_inherited(leases_by_task))
@@ -152,8 +154,8 @@ local function get_lease_end_ms(connection)
   return owner_ms or caller_ms
 end
 
--- Aborts the connections of the work under a lease when the lease ends. The work is canceled at that time,
--- but its deferred functions may run for longer.
+-- Aborts the connections of the work under a lease when the lease ends. The work is canceled at
+-- that time, but its deferred functions may run for longer.
 local function abort_at_end(lease)
   while lease:is_valid() and core.now_ms() < lease:deadline_ms() do
     lease:wait_end(lease:deadline_ms() - core.now_ms())
@@ -161,7 +163,8 @@ local function abort_at_end(lease)
   core.socket_abort_under(lease.work)
 end
 
-local abort_tasks = setmetatable({}, { __mode = "k" }) -- for each lease, the task that runs abort_at_end()
+-- for each lease, the task that runs abort_at_end()
+local abort_tasks = setmetatable({}, { __mode = "k" })
 
 -- Starts abort_at_end() for a lease and its enclosing leases, unless it has been started already.
 local function watch_leases(lease)
@@ -171,7 +174,7 @@ local function watch_leases(lease)
   end
 end
 
--- ---- connections ---------------------------------------------------------------------------------
+-- ---- connections --------------------------------------------------------------------------------
 
 ---@class net.Connection
 ---@field id integer? Set by core.socket_connect() before it waits.
@@ -190,8 +193,8 @@ local function closed_error(detail)
   return core.error("unreachable", "the socket is closed" .. detail, "closed")
 end
 
--- Returns the error for the script: a timeout names the operation, and a socket that is closed after the end
--- of its lease yields `fenced`.
+-- Returns the error for the script: a timeout names the operation, and a socket that is closed
+-- after the end of its lease yields `fenced`.
 local function translate_error(connection, operation, err)
   if err.code == "timeout" then
     return core.error("timeout", ("cannot %s %s: timed out"):format(operation, connection.label))
@@ -205,9 +208,10 @@ local function translate_error(connection, operation, err)
   return err
 end
 
---- The right to use one direction of a connection. Tasks do not wait for it: concurrent use is an error.
---- A holder sets `aborts_on_release` while the peer may have seen only a part of an operation, so that a
---- failure or a cancellation aborts the connection.
+--- The right to use one direction of a connection. Tasks do not wait for it: concurrent use is an
+--- error.
+--- A holder sets `aborts_on_release` while the peer may have seen only a part of an operation, so
+--- that a failure or a cancellation aborts the connection.
 ---@class net.Mutex
 ---@field connection net.Connection
 ---@field activity string? What its holder is doing, such as "sending". Nil while it is free.
@@ -280,7 +284,8 @@ local function fetch_chunk(connection, until_ms)
   return data, err
 end
 
--- Sends all data, and returns its size. An incomplete send aborts a stream, but not a datagram socket.
+-- Sends all data, and returns its size. An incomplete send aborts a stream, but not a datagram
+-- socket.
 local function send(connection, data, until_ms)
   local mutex <close> = take_mutex(connection.sending, "sending")
   mutex.aborts_on_release = not connection.is_datagram
@@ -342,7 +347,8 @@ local function new_connection(socket, host, port)
   return connection
 end
 
--- Replaces the socket's connection. Returns true, or nil and an error. A failure aborts the new one.
+-- Replaces the socket's connection. Returns true, or nil and an error. A failure aborts the new
+-- one.
 local function connect(socket, host, port, tls)
   local address, address_err = parse_address(host, port)
   if not address then
@@ -381,7 +387,7 @@ local function connect(socket, host, port, tls)
   return true
 end
 
--- ---- methods of all sockets ----------------------------------------------------------------------
+-- ---- methods of all sockets ---------------------------------------------------------------------
 
 --- An instance of Tcp or Udp.
 ---@class net.Socket
@@ -397,8 +403,8 @@ local Udp = { __name = "udp socket" }
 Tcp.__index = Tcp
 Udp.__index = Udp
 
--- Returns the socket's connection, or nil and an error. A cancellation can close the socket, and must not
--- look like a failure that is worth a retry.
+-- Returns the socket's connection, or nil and an error. A cancellation can close the socket, and
+-- must not look like a failure that is worth a retry.
 local function get_connection(socket)
   local connection = socket.connection
   if connection and connection.id then
@@ -464,7 +470,7 @@ for _, Socket in ipairs { Tcp, Udp } do
   Socket.__close = Socket.close
 end
 
--- ---- stream sockets ------------------------------------------------------------------------------
+-- ---- stream sockets -----------------------------------------------------------------------------
 
 -- The address can also be one string, in which case the options are the second argument.
 function Tcp:connect(host, port, opts)
@@ -492,7 +498,8 @@ function Tcp:starttls(opts)
   local _ <close> = take_mutex(connection.receiving, "starting TLS")
   local mutex <close> = take_mutex(connection.sending, "starting TLS")
   mutex.aborts_on_release = true
-  -- Unread plaintext may come from an attacker, and would later pass for a part of the secure stream.
+  -- Unread plaintext may come from an attacker, and would later pass for a part of the secure
+  -- stream.
   if not connection.reader:is_empty() then
     return nil,
       core.error("io", connection.label .. " sent unexpected data before the TLS handshake")
@@ -515,10 +522,11 @@ function Tcp:peer_certificate()
   return { der = der, algorithm = algorithm }
 end
 
--- Calls the named method of the connection's net.Reader, which buffers the stream. Returns the data, or nil,
--- an error and the bytes that have arrived.
+-- Calls the named method of the connection's net.Reader, which buffers the stream. Returns the
+-- data, or nil, an error and the bytes that have arrived.
 local function read(socket, method, argument)
-  core.reset_budget() -- Yields if necessary, because one chunk can serve thousands of calls without a wait.
+  -- Yields if necessary, because one chunk can serve thousands of calls without a wait.
+  core.reset_budget()
   local connection, err = get_connection(socket)
   if not connection then
     return nil, err, ""
@@ -587,7 +595,7 @@ function Tcp:shutdown(direction)
   return core.socket_shutdown(connection.id)
 end
 
--- ---- datagram sockets ----------------------------------------------------------------------------
+-- ---- datagram sockets ---------------------------------------------------------------------------
 
 function Udp:connect(host, port)
   return connect(self, host, port)
@@ -614,7 +622,7 @@ function Udp:receive(max_bytes)
   return data, err
 end
 
--- ---- constructors --------------------------------------------------------------------------------
+-- ---- constructors -------------------------------------------------------------------------------
 
 local function new_socket(class, opts)
   local max_bytes = opts.max_bytes or MAX_BYTES

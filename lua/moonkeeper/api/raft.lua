@@ -33,7 +33,8 @@ function raft.propose(machine, cmd, args, opts)
   end
   names.check_options(opts, options.propose, 2)
   opts = request_timeout.apply(opts)
-  -- feedback.propose() is core.request(), but also detects a handler that triggers itself with its writes.
+  -- feedback.propose() is core.request(), but also detects a handler that triggers itself with its
+  -- writes.
   local send = machine == "kv" and feedback.propose or core.request
   local result, err
   if fence.may_apply(opts) then -- This check only spares most writes the cost of fence.propose().
@@ -47,7 +48,8 @@ function raft.propose(machine, cmd, args, opts)
     return result
   end
   if machine == "kv" then
-    conflicts.note(args, err) -- A subscription needs the cause of a conflict that its handler returns.
+    -- A subscription needs the cause of a conflict that its handler returns.
+    conflicts.note(args, err)
   end
   return nil, err
 end
@@ -66,7 +68,8 @@ function raft.barrier(ms)
   return core.request("barrier", check_ms(ms) or request_timeout.default_ms())
 end
 
--- Asks the leader whether this app may transfer the leadership. Returns { successor }, or nil and an error.
+-- Asks the leader whether this app may transfer the leadership. Returns { successor }, or nil and
+-- an error.
 local function request_approval(leader, id, ms)
   local info = core.info()
   local request = { app = info.app, version = info.app_version or 0, target = id }
@@ -77,9 +80,9 @@ local function request_approval(leader, id, ms)
   return reply, err
 end
 
--- Transfers the leadership to the node `id`, or to any suitable node if `id` is nil or empty. Unless an
--- operator has asked for the transfer, the leader must approve it first, so that apps cannot cause frequent
--- elections.
+-- Transfers the leadership to the node `id`, or to any suitable node if `id` is nil or empty.
+-- Unless an operator has asked for the transfer, the leader must approve it first, so that apps
+-- cannot cause frequent elections.
 function raft.transfer_leadership(id, ms)
   ms = check_ms(ms)
   local leader = core.status().leader_id

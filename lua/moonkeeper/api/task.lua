@@ -1,12 +1,12 @@
 -- mk.task: structured concurrency, events and channels.
 --
--- The scheduler is in src/script/tasks, whose ending.h states how every task ends. This module adds blocks
--- (scope, with_timeout and map), which run a function in a separate task and wait for it. It also implements
--- events and channels.
+-- The scheduler is in src/script/tasks, whose ending.h states how every task ends. This module adds
+-- blocks (scope, with_timeout and map), which run a function in a separate task and wait for it. It
+-- also implements events and channels.
 --
--- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
--- CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes the scheduler's
--- primitives.
+-- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that
+-- exceeds its CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes
+-- the scheduler's primitives.
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -15,7 +15,8 @@ local Retry = require "moonkeeper.util.retry_request"
 
 local NO_TIMEOUT <const> = nil
 
--- The ranks of the errors that the calls of a map return. The map returns an error of the lowest rank.
+-- The ranks of the errors that the calls of a map return. The map returns an error of the lowest
+-- rank.
 local RANK_FAILURE <const> = 1
 local RANK_LOST_UPDATE <const> = 2
 local RANK_POSSIBLE_SUCCESS <const> = 3
@@ -53,9 +54,9 @@ end
 
 -- Takes the results of child:join() as `...`, and returns them or raises the child's error.
 --
--- A lock that the child has acquired passes to the caller if the caller can reach it (api/lease/holds.lua).
--- The join has passed on the locks among the results, but fn may also have assigned one to a variable of the
--- caller or to a field of an argument.
+-- A lock that the child has acquired passes to the caller if the caller can reach it
+-- (api/lease/holds.lua). The join has passed on the locks among the results, but fn may also have
+-- assigned one to a variable of the caller or to a field of an argument.
 local function unwrap_results(child, fn, args, ...)
   if core.failed(child) then
     error((select(2, ...)), 0)
@@ -81,17 +82,18 @@ function task.scope(fn, ...)
   return run_block("scope", fn, ...)
 end
 
--- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
--- only if it has returned. Its task may then still be waiting for the tasks and programs of fn.
+-- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and
+-- `results` only if it has returned. Its task may then still be waiting for the tasks and programs
+-- of fn.
 local TimedCall = {
   __close = function(timed)
     timed.finished = true
   end,
 }
 
--- Runs fn and the tasks that it spawns for at most ms. Returns its results, or nil and a timeout error, and
--- propagates its errors. The results of fn are returned even if leftover processes had to be killed, provided
--- that its deferred functions have succeeded.
+-- Runs fn and the tasks that it spawns for at most ms. Returns its results, or nil and a timeout
+-- error, and propagates its errors. The results of fn are returned even if leftover processes had
+-- to be killed, provided that its deferred functions have succeeded.
 function task.with_timeout(ms, fn, ...)
   if type(ms) ~= "number" then
     error("duration in ms must be a number, got " .. type(ms), 2)
@@ -110,20 +112,23 @@ function task.with_timeout(ms, fn, ...)
     local IS_WITHDRAWABLE <const> = true -- fn may be waiting for an idle socket.
     core.note_timeout(math.floor(ms), core.current(), IS_WITHDRAWABLE)
     child:cancel "with_timeout"
-    -- If a task of fn has already failed, the caller must receive that error instead of the timeout.
+    -- If a task of fn has already failed, the caller must receive that error instead of the
+    -- timeout.
     if not timed.finished and core.outcome(child) ~= "child_failed" then
-      core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
+      -- Unlike join, wait_task allows errors raised during unwinding to be logged.
+      core.wait_task(child)
       return nil, timeout
     end
   end
-  -- fn has finished in time. Its cleanup does not count against ms, but the tasks that it has spawned do.
+  -- fn has finished in time. Its cleanup does not count against ms, but the tasks that it has
+  -- spawned do.
   local results = table.pack(child:join())
   local outcome = core.outcome(child)
   if timeout and outcome == "canceled" then
     return nil, timeout
   end
-  -- "lingered" means that the child was killed only because its leftover programs or tasks did not stop in
-  -- time. The join has then returned nil and an error.
+  -- "lingered" means that the child was killed only because its leftover programs or tasks did not
+  -- stop in time. The join has then returned nil and an error.
   if timed.results and outcome == "lingered" then
     core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
     holds.pass(child, core.current(), fn, { ... }, table.unpack(timed.results, 1, timed.results.n))
@@ -132,8 +137,8 @@ function task.with_timeout(ms, fn, ...)
   return unwrap_results(child, fn, { ... }, table.unpack(results, 1, results.n))
 end
 
--- Turns the value of mk.kv.retry() into an error. A subscription looks for that value in the first two
--- results of its handler, and would not see it in the list that a map returns.
+-- Turns the value of mk.kv.retry() into an error. A subscription looks for that value in the first
+-- two results of its handler, and would not see it in the list that a map returns.
 local function convert_retry(result, err)
   if getmetatable(result) == Retry then
     return nil, result
@@ -141,7 +146,8 @@ local function convert_retry(result, err)
   return result, err
 end
 
--- A callback that returns `conflict` or `exists` may have succeeded, so those codes must not hide a failure.
+-- A callback that returns `conflict` or `exists` may have succeeded, so those codes must not hide a
+-- failure.
 local function rank_error(err)
   local is_failure = not pcall(core.check_results, nil, err)
   if is_failure then
@@ -163,7 +169,8 @@ local function select_error(errors, count)
   return selected
 end
 
--- The function of a map's task. It starts the next call whenever one finishes, so a call needs one task.
+-- The function of a map's task. It starts the next call whenever one finishes, so a call needs one
+-- task.
 -- The calls fill in `results` and `errors`.
 local function run_calls(list, count, limit, fn, results, errors)
   local function call_item(index)
@@ -176,8 +183,8 @@ local function run_calls(list, count, limit, fn, results, errors)
   local indexes = {} -- by the task of each call in progress
   lease_owners.register_map(indexes)
   local started = 0
-  -- The locks that ended calls pass on need an owner until the map returns. Later calls would inherit them
-  -- from the map's own task, so an idle child, the *custodian*, owns them instead.
+  -- The locks that ended calls pass on need an owner until the map returns. Later calls would
+  -- inherit them from the map's own task, so an idle child, the *custodian*, owns them instead.
   local custodian
   for ended = 0, count - 1 do
     while started < count and started + 1 - ended <= limit do
@@ -190,7 +197,8 @@ local function run_calls(list, count, limit, fn, results, errors)
     if core.failed(child) then -- It was canceled. Any other failure has canceled this task.
       results[index], errors[index] = child:join()
     elseif holds.list(child)[1] then -- The call has ended under a lock.
-      -- The custodian waits for this task, so a later call that requests such a lock is seen to deadlock.
+      -- The custodian waits for this task, so a later call that requests such a lock is seen to
+      -- deadlock.
       custodian = custodian or core.spawn(core.wait_task, core.current())
       holds.pass(child, custodian, results[index], list[index], fn)
     end
@@ -201,8 +209,9 @@ local function run_calls(list, count, limit, fn, results, errors)
   return results, fn, list -- The join passes the locks in these values to the caller of the map.
 end
 
--- Calls fn(item, index) in a task for each item, at most `limit` at a time, and returns the results in order.
--- If calls return an error, returns nil, one of the errors, all errors by index, and the other results.
+-- Calls fn(item, index) in a task for each item, at most `limit` at a time, and returns the results
+-- in order. If calls return an error, returns nil, one of the errors, all errors by index, and the
+-- other results.
 -- The first raised error cancels the remaining calls and is propagated.
 function task.map(list, limit, fn)
   local is_valid_limit = type(limit) == "number" and limit >= 1
@@ -256,8 +265,8 @@ local function link(ring, waiter, must_wait, subject)
   return true
 end
 
--- Waits in the ring for up to ms if must_wait(subject) is true. Returns true if the task was woken or did not
--- need to wait, and false on timeout.
+-- Waits in the ring for up to ms if must_wait(subject) is true. Returns true if the task was woken
+-- or did not need to wait, and false on timeout.
 local function wait_in(ring, ms, must_wait, subject)
   check_timeout(ms)
   local waiter = { task = core.current(), ticket = core.ticket() }
@@ -313,8 +322,8 @@ function Event:wait(ms)
   return self.is_set or wait_in(self.waiters, ms, is_unset, self)
 end
 
--- Returns true once condition() is true, or false on timeout. The event is cleared before each evaluation, so
--- a change is not missed even if the condition yields.
+-- Returns true once condition() is true, or false on timeout. The event is cleared before each
+-- evaluation, so a change is not missed even if the condition yields.
 function Event:wait_until(condition, ms)
   local until_ms = core.until_ms(ms)
   core.check()
@@ -327,7 +336,8 @@ function Event:wait_until(condition, ms)
     if until_ms then
       left_ms = math.max(0, until_ms - core.now_ms())
     end
-    -- If the event was set while the condition yielded, wait() succeeds even though no time is left.
+    -- If the event was set while the condition yielded, wait() succeeds even though no time is
+    -- left.
     local was_set = self:wait(left_ms)
   until not was_set or left_ms == 0
   return false

@@ -1,5 +1,5 @@
--- mk.timer: a timer is a child of the nearest task that owns timers (src/script/core/role.c), or else
--- belongs to the app. It can therefore outlive the function that has created it.
+-- mk.timer: a timer is a child of the nearest task that owns timers (src/script/core/role.c), or
+-- else belongs to the app. It can therefore outlive the function that has created it.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.api.lease.fence"
@@ -24,8 +24,8 @@ local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
--- Lists a repeating timer in the enclosing mk.lock.with, which warns if it stops the timer before its first
--- call.
+-- Lists a repeating timer in the enclosing mk.lock.with, which warns if it stops the timer before
+-- its first call.
 local function mark_unfired(self)
   local lease = core.lookup_inherited(leases_by_task)
   self.unfired = lease and lease.unfired_timers
@@ -78,7 +78,7 @@ local function start(fn, repeats)
   return setmetatable({ task = task }, Timer)
 end
 
--- ---- repeating timers ----------------------------------------------------------------------------
+-- ---- repeating timers ---------------------------------------------------------------------------
 
 -- Calls call() at tick_ms, and then every ms milliseconds, until the timer is canceled.
 local function run_ticks(self, tick_ms, ms, call)
@@ -118,8 +118,8 @@ local function counts_as_made(self)
   return self.is_canceled_by_call or (self.call:is_done() and not core.failed(self.call))
 end
 
--- A durable timer stores the start of its last successful call in the cluster, so that its schedule continues
--- on the next holder of the work; see timer/record.lua.
+-- A durable timer stores the start of its last successful call in the cluster, so that its schedule
+-- continues on the next holder of the work; see timer/record.lua.
 local function run_durable(self, ms, fn, work)
   if predecessors[self.name] then
     core.wait_task(predecessors[self.name])
@@ -219,7 +219,7 @@ function timer.every(ms, fn, opts)
   return self
 end
 
--- ---- one-shot timers -----------------------------------------------------------------------------
+-- ---- one-shot timers ----------------------------------------------------------------------------
 
 -- Calls fn once after ms milliseconds.
 function timer.after(ms, fn)

@@ -1,29 +1,33 @@
 -- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- All watches in a script share one *follower* task, which is unrelated to the Raft role. That task fetches
--- the changes under the watched prefixes from the node, matches the changed keys in C, and queues the changes
--- without decoding them. Only the task that reads a watch decodes values, so an oversized value affects only
--- the watches that cover its key. A failed watch is closed and reports the error to its reader.
+-- All watches in a script share one *follower* task, which is unrelated to the Raft role. That task
+-- fetches the changes under the watched prefixes from the node, matches the changed keys in C, and
+-- queues the changes without decoding them. Only the task that reads a watch decodes values, so an
+-- oversized value affects only the watches that cover its key. A failed watch is closed and reports
+-- the error to its reader.
 --
--- The *reader* is the task that calls Watch:next(). The *history* is the node's bounded buffer of recent
--- changes. A *listing* reads the existing keys in pages, and delivers them as "set" events followed by one
--- "synced" event. An *index* is always a log index.
+-- The *reader* is the task that calls Watch:next(). The *history* is the node's bounded buffer of
+-- recent changes. A *listing* reads the existing keys in pages, and delivers them as "set" events
+-- followed by one "synced" event. An *index* is always a log index.
 --
 -- A queue is only a cache of the node's change history. A watch reads, in this order:
 --   1. the listing, if it has asked for the initial keys or has had a gap;
 --   2. the history, from `history_index` until just before `from`, if it is behind;
 --   3. its queue, which receives the changes from the index `from` on.
--- A watch is behind if it starts in the past or if its queue was discarded for lack of space. Only if the
--- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
--- listing already reflects is skipped. All changes made by one log entry become readable together.
+-- A watch is behind if it starts in the past or if its queue was discarded for lack of space. Only
+-- if the history has lost the changes too does the watch emit a "gap" and list the keys again. A
+-- change that the listing already reflects is skipped. All changes made by one log entry become
+-- readable together.
 --
--- For example, a watch with from_index = 80 is opened when the next log entry is 100. Its `from` is 100 and
--- its `history_index` is 80. It reads 80 through 99 from the history while its queue collects the rest.
+-- For example, a watch with from_index = 80 is opened when the next log entry is 100. Its `from` is
+-- 100 and its `history_index` is 80. It reads 80 through 99 from the history while its queue
+-- collects the rest.
 --
 -- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and
 -- api/watch/catch_up.lua keeps the position in the history.
 --
--- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+-- A task can be killed anywhere in this module, so shared state is changed inside
+-- core.call_atomic().
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
@@ -33,9 +37,10 @@ local queues = require "moonkeeper.api.watch.queue"
 local raft = require "moonkeeper.api.raft"
 local task = require "moonkeeper.api.task"
 
--- core.changes(prefix, from, wait_ms, first_key, end_key, last, batch_bytes) reads the history of the log
--- entries `from` through `last`. It returns a batch (a cursor over the changes), the index at which to
--- continue, and whether the changes before that index are lost. On failure, it returns nil and an error.
+-- core.changes(prefix, from, wait_ms, first_key, end_key, last, batch_bytes) reads the history of
+-- the log entries `from` through `last`. It returns a batch (a cursor over the changes), the index
+-- at which to continue, and whether the changes before that index are lost. On failure, it returns
+-- nil and an error.
 local NO_WAIT <const> = 0
 local ALL_WATCHED_PREFIXES <const> = nil
 local ANY_KEY <const> = nil
@@ -44,7 +49,8 @@ local NO_LAST_INDEX <const> = nil
 local SKIP_NO_CHANGES <const> = 0 -- the `history_skip` of a reader that has received nothing yet
 
 local open_watches = dispatcher.watches
-local is_readable = dispatcher.is_readable -- false while the change's log entry is still being dispatched
+-- false while the change's log entry is still being dispatched
+local is_readable = dispatcher.is_readable
 local dequeue = queues.pop
 
 local END_REPORTS_MAX = 100
@@ -56,7 +62,8 @@ local WAIT_MS = 60000
 local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
 
---- `failure` and `idle_from` are false instead of nil, so that fail_all() can set them without allocating.
+--- `failure` and `idle_from` are false instead of nil, so that fail_all() can set them without
+--- allocating.
 ---@class watch.State
 ---@field prefix string
 ---@field owner userdata? Task whose end closes the watch.
@@ -90,14 +97,14 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 ---@field end_key string?
 ---@field keeps_values_encoded boolean? True to leave stored tables in MessagePack.
 ---@field deliver function? Receives new changes in the follower's task while the reader is idle, which
---- saves a task switch. It returns "sent" (do not queue them), "held" (queue them without waking the reader)
---- or nil (queue them and wake the reader).
+--- saves a task switch. It returns "sent" (do not queue them), "held" (queue them without waking
+--- the reader) or nil (queue them and wake the reader).
 ---@field watcher any The caller's own state, which only `deliver` reads.
 local Watch = {}
 Watch.__index = Watch
 Watch.__name = "watch"
 
--- ---- the follower --------------------------------------------------------------------------------
+-- ---- the follower -------------------------------------------------------------------------------
 
 ---@class watch.Follower
 ---@field next_index integer Start of the next batch that the follower requests.
@@ -106,8 +113,8 @@ Watch.__name = "watch"
 ---@type watch.Follower?
 local follower -- nil while there is no watch
 
--- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
--- so that evicted changes to other keys do not count as lost.
+-- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and
+-- `end_key`, so that evicted changes to other keys do not count as lost.
 local function read_changes(watch, from, last, batch_bytes)
   return core.changes(
     watch.prefix,
@@ -120,8 +127,8 @@ local function read_changes(watch, from, last, batch_bytes)
   )
 end
 
--- Returns true if the history proves that the log entries `from` through `last` have changed none of the
--- watch's keys. `cache` keeps the results, because many watches can have the same keys.
+-- Returns true if the history proves that the log entries `from` through `last` have changed none
+-- of the watch's keys. `cache` keeps the results, because many watches can have the same keys.
 local function is_unchanged(watch, from, last, cache)
   local cache_key = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
   if cache[cache_key] == nil then
@@ -132,8 +139,8 @@ local function is_unchanged(watch, from, last, cache)
   return cache[cache_key]
 end
 
--- The follower has missed the log entries `first` through `last`. A watch that they do not concern keeps its
--- queue, because the history may have lost the queued changes too.
+-- The follower has missed the log entries `first` through `last`. A watch that they do not concern
+-- keeps its queue, because the history may have lost the queued changes too.
 local function skip_entries(first, last)
   local cache = {}
   for _, watch in ipairs(core.call_atomic(bags.list, open_watches)) do
@@ -144,7 +151,8 @@ local function skip_entries(first, last)
       and not is_unchanged(watch, from, last, cache)
     -- is_unchanged() can yield, so the watch may have been closed by now.
     if is_affected and not watch.closed then
-      -- Discards the queue. The reader turns to the history, and emits a gap if the changes are lost.
+      -- Discards the queue. The reader turns to the history, and emits a gap if the changes are
+      -- lost.
       core.call_atomic(catch_up.fall_behind, watch, from, last)
     end
   end
@@ -153,8 +161,8 @@ end
 local FOLLOWER_FAILED =
   core.error("canceled", "cannot watch for changes: the app's watch task failed")
 
--- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
--- the memory limit. The next new watch starts another follower.
+-- Fails all watches unless the follower ended normally. Allocates no objects, because the usual
+-- cause is the memory limit. The next new watch starts another follower.
 ---@param self watch.Follower
 local function fail_all(self)
   if follower ~= self then
@@ -176,7 +184,8 @@ local Follower = {
   end,
 }
 
--- Gives up the role of the follower if no watch is left. Returns true if the follower's task must then end.
+-- Gives up the role of the follower if no watch is left. Returns true if the follower's task must
+-- then end.
 local function retire_if_idle()
   if #open_watches == 0 then
     follower = nil
@@ -210,13 +219,13 @@ local function start_follower()
   return self
 end
 
--- ---- registration --------------------------------------------------------------------------------
+-- ---- registration -------------------------------------------------------------------------------
 
 local by_owner = {} -- bag of the open watches of each task
 
--- Returns the first index of a watch without from_index, or nil if it starts in the present. The node applies
--- entries while its local apps are loading, and their watches must not miss those. Such a watch starts after
--- the last entry that the node has replayed from before its restart.
+-- Returns the first index of a watch without from_index, or nil if it starts in the present. The
+-- node applies entries while its local apps are loading, and their watches must not miss those.
+-- Such a watch starts after the last entry that the node has replayed from before its restart.
 local function get_default_start()
   if core.starts_with_node() then
     return core.replay_index() + 1
@@ -230,7 +239,8 @@ local function register_watch(watch, from_index)
     follower = start_follower()
   end
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
-  -- The queue cannot start before the follower's next batch, nor before the follower receives this prefix.
+  -- The queue cannot start before the follower's next batch, nor before the follower receives this
+  -- prefix.
   watch.from =
     math.max(from_index or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from_index ~= nil
@@ -239,7 +249,8 @@ local function register_watch(watch, from_index)
   if first_wanted and first_wanted < watch.from and not watch.must_list then
     catch_up.start(watch, first_wanted, SKIP_NO_CHANGES)
   end
-  watch.owner = core.watch_exit() -- The current task, whose end reap() will see; nil in a main chunk.
+  -- The current task, whose end reap() will see; nil in a main chunk.
+  watch.owner = core.watch_exit()
   dispatcher.add_watch(watch)
   if watch.owner then
     bags.add_by_key(by_owner, watch.owner, watch)
@@ -261,8 +272,9 @@ local function unregister_watch(watch)
   end
 end
 
--- The reaper closes the watches left open by finished tasks. The reaper does not run until this instance of
--- the script becomes active, so during a reload, watches also wait for the reaper to start.
+-- The reaper closes the watches left open by finished tasks. The reaper does not run until this
+-- instance of the script becomes active, so during a reload, watches also wait for the reaper to
+-- start.
 local reaper
 local reaper_started = task.event()
 
@@ -283,11 +295,12 @@ local function start_reaper()
   end
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
 
--- Fails the watch if repeating the request would not help. The caller repeats it after any other error.
+-- Fails the watch if repeating the request would not help. The caller repeats it after any other
+-- error.
 local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then
     watch.failure = err
@@ -333,11 +346,12 @@ local function to_reply(batch, ...)
   return { batch = batch, next_index = next_index, compacted = compacted }
 end
 
--- Requests the batch that starts at the log entry `from`, of which the reader has received `skip` changes.
+-- Requests the batch that starts at the log entry `from`, of which the reader has received `skip`
+-- changes.
 local function request_batch(watch, from, skip)
   if skip > 0 then
-    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
-    -- entry is therefore read without first_key and end_key.
+    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one
+    -- log entry is therefore read without first_key and end_key.
     return to_reply(core.changes(watch.prefix, from, NO_WAIT, ANY_KEY, ANY_KEY, from))
   end
   return to_reply(read_changes(watch, from, NO_LAST_INDEX, catch_up.get_batch_bytes()))
@@ -348,7 +362,8 @@ local function read_history(watch)
   local position = watch.history_index
   local from = position
   local skip = watch.history_skip
-  -- Changes that the whole listing reflects are not requested, because the history may have lost them.
+  -- Changes that the whole listing reflects are not requested, because the history may have lost
+  -- them.
   if watch.pages and from <= watch.pages[1].index then
     from = watch.pages[1].index + 1
     skip = SKIP_NO_CHANGES
@@ -376,7 +391,8 @@ local function read_history(watch)
   return true
 end
 
--- Checks that the task's user may read the prefix, because the shared follower bypasses permissions.
+-- Checks that the task's user may read the prefix, because the shared follower bypasses
+-- permissions.
 -- Returns the generation of the user table that was checked, or nil, err.
 local function authorize(prefix)
   local generation = core.users_generation()
@@ -391,7 +407,8 @@ local function needs_authorization(watch)
   return watch.generation and watch.generation ~= core.users_generation()
 end
 
--- Checks the permission again after the user table has changed. Returns false if the request has failed.
+-- Checks the permission again after the user table has changed. Returns false if the request has
+-- failed.
 local function reauthorize(watch)
   local generation, err = authorize(watch.prefix)
   if not generation then
@@ -422,8 +439,8 @@ local function find_due_request(watch)
   end
 end
 
--- Calls a result of find_due_request(), and pauses if it must be repeated. Returns false if until_ms leaves
--- no time for that.
+-- Calls a result of find_due_request(), and pauses if it must be repeated. Returns false if
+-- until_ms leaves no time for that.
 local function attempt_request(watch, send_request, until_ms)
   local has_succeeded = send_request(watch)
   watch.must_retry = not has_succeeded and not watch.failure
@@ -436,7 +453,7 @@ local function attempt_request(watch, send_request, until_ms)
   return true
 end
 
--- ---- reading -------------------------------------------------------------------------------------
+-- ---- reading ------------------------------------------------------------------------------------
 
 -- A *change* is { index, encoded }, as the queue holds it. An *event* is what the reader receives.
 
@@ -457,20 +474,21 @@ local function decode_or_fail(watch, queued_change)
   return event
 end
 
--- Returns true if the listing already reflects the event. Each page was read at its own index. The first
--- event that is newer than all pages discards them.
+-- Returns true if the listing already reflects the event. Each page was read at its own index. The
+-- first event that is newer than all pages discards them.
 function Watch:is_listed(event)
   local pages = self.pages
   if not pages then
     return false
   end
-  -- For example, the keys up to "m" were read at index 10, and the rest at 14. The listing then reflects a
-  -- change of "x" at 12, but not a change of "a" at 12.
+  -- For example, the keys up to "m" were read at index 10, and the rest at 14. The listing then
+  -- reflects a change of "x" at 12, but not a change of "a" at 12.
   if event.index > pages[#pages].index then
     self.pages = nil -- All later events are also newer than the listing.
     return false
   end
-  -- A binary search finds the page that covers the key. It never examines the last page, which has no `upto`.
+  -- A binary search finds the page that covers the key. It never examines the last page, which has
+  -- no `upto`.
   local low = 1
   local high = #pages
   while low < high do
@@ -493,11 +511,11 @@ local function is_redundant(watch, change)
   return event and watch:is_listed(event)
 end
 
--- Returns true if no further event will be delivered for the log entry at `index`. To look ahead in the
--- history, it consumes the changes there that the listing reflects.
+-- Returns true if no further event will be delivered for the log entry at `index`. To look ahead in
+-- the history, it consumes the changes there that the listing reflects.
 function Watch:is_entry_complete(index)
-  -- The entry's remaining changes are in the history batch or the queue. A change that the listing reflects
-  -- will not be delivered, so it does not count.
+  -- The entry's remaining changes are in the history batch or the queue. A change that the listing
+  -- reflects will not be delivered, so it does not count.
   while self.history and self.history.index == index do
     if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
       return false
@@ -535,10 +553,11 @@ local function take_listed_event(watch)
   }
 end
 
--- Takes the next item. Returns "event" and an event from the listing, or "change" and a change from the
--- history or the queue, or "none".
+-- Takes the next item. Returns "event" and an event from the listing, or "change" and a change from
+-- the history or the queue, or "none".
 local function take_item(watch)
-  if needs_authorization(watch) then -- Nothing is delivered until next() has checked the permission again.
+  -- Nothing is delivered until next() has checked the permission again.
+  if needs_authorization(watch) then
     return "none"
   end
   local history = watch.history
@@ -619,10 +638,11 @@ function Watch:next(ms)
   return nil, self.failure or nil -- The field is false if the watch was closed normally.
 end
 
--- ---- private methods for the bundled scripts -----------------------------------------------------
+-- ---- private methods for the bundled scripts ----------------------------------------------------
 
--- Replaces all private options (see watch.State). Call it before the first wait() or next(). The fields must
--- keep their names, because copies of the etcd script of release 0.6.0 set them directly.
+-- Replaces all private options (see watch.State). Call it before the first wait() or next(). The
+-- fields must keep their names, because copies of the etcd script of release 0.6.0 set them
+-- directly.
 function Watch:set_options(opts)
   self.first_key = opts.first_key
   self.end_key = opts.end_key
@@ -640,8 +660,8 @@ local function is_following(watch)
   return not is_catching_up and not needs_authorization(watch)
 end
 
--- Clears `ready`, and returns true if the reader has nothing to do. If its queue is also empty, sets
--- `idle_from`, which allows new changes to go to `deliver`.
+-- Clears `ready`, and returns true if the reader has nothing to do. If its queue is also empty,
+-- sets `idle_from`, which allows new changes to go to `deliver`.
 local function prepare_to_wait(watch)
   local change = watch.queue[watch.queue.first]
   watch.ready:clear()
@@ -669,7 +689,8 @@ function Watch:wait()
   end
 end
 
--- Returns the changes for which `deliver` has returned "held", if nothing has happened to the watch since.
+-- Returns the changes for which `deliver` has returned "held", if nothing has happened to the watch
+-- since.
 function Watch:peek_held()
   if not is_following(self) then
     return nil
@@ -707,14 +728,15 @@ local function first_unread_index(watch)
   return math.max(follower.queued_until, watch.registered_index)
 end
 
--- Returns a log index up to which next() has returned every change, or nil while the watch is catching up.
+-- Returns a log index up to which next() has returned every change, or nil while the watch is
+-- catching up.
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then
     return nil
   end
-  -- The follower's position does not advance past entries that do not change a watched key, so only the
-  -- history can tell how far the log has grown without such a change.
+  -- The follower's position does not advance past entries that do not change a watched key, so only
+  -- the history can tell how far the log has grown without such a change.
   local batch <close>, next_index, compacted = read_changes(self, from)
   if not batch or compacted then
     return from - 1
@@ -723,7 +745,7 @@ function Watch:progress()
   return (batch:next() or next_index) - 1
 end
 
--- ---- iterating, closing and opening --------------------------------------------------------------
+-- ---- iterating, closing and opening -------------------------------------------------------------
 
 -- The iterator raises an error on failure, because a for loop would treat nil as the end of the
 -- watch.
@@ -745,7 +767,8 @@ end
 
 Watch.__close = Watch.close
 
--- Raises an error if the caller cannot yield. Only a task that can yield is given a ticket for a wait.
+-- Raises an error if the caller cannot yield. Only a task that can yield is given a ticket for a
+-- wait.
 local function check_can_wait()
   core.ticket()
 end
@@ -762,7 +785,8 @@ local function check_args(prefix, opts)
   end
 end
 
--- Returns the watch, or nil and an error. The watch is also the fourth result, so that a for loop closes it.
+-- Returns the watch, or nil and an error. The watch is also the fourth result, so that a for loop
+-- closes it.
 local function open_watch(prefix, opts)
   opts = opts or {}
   check_args(prefix, opts)
@@ -775,8 +799,8 @@ local function open_watch(prefix, opts)
     return nil, err
   end
   core.call_atomic(start_reaper)
-  -- A task that starts with the node must not wait. Otherwise, this watch and the task's next ones would
-  -- miss the changes since the node started.
+  -- A task that starts with the node must not wait. Otherwise, this watch and the task's next ones
+  -- would miss the changes since the node started.
   if not core.starts_with_node() then
     reaper_started:wait()
   end

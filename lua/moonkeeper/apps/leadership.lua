@@ -38,7 +38,8 @@ end
 
 nodes.watch(host.notify)
 
--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
+-- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or
+-- nil.
 return function()
   local status = core.status()
   local is_leading_witness = witness_leader.update(status.leader_id)

@@ -1,7 +1,7 @@
 -- Control loops and retry backoff for the app manager.
 --
--- A control loop repeats a step that compares the actual state with the desired one. If a step raises an
--- error, the loop reports it as a health problem and continues.
+-- A control loop repeats a step that compares the actual state with the desired one. If a step
+-- raises an error, the loop reports it as a health problem and continues.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
@@ -31,7 +31,8 @@ end
 function loop.spawn(name, step)
   core.spawn_work(function()
     while true do
-      -- The revision is read first, so that a change during the step ends the following wait at once.
+      -- The revision is read first, so that a change during the step ends the following wait at
+      -- once.
       local revision = host.state().revision
       local delay_ms, failure = try_step(name, step)
       host.set_problem("app_manager_failed", name, failure)
@@ -58,8 +59,8 @@ function Backoff:remaining_ms()
   return math.max(0, self.due_ms - core.now_ms())
 end
 
---- Schedules the next attempt and returns its delay in ms. The delay doubles with each attempt, and is reset
---- if the previous attempt was due more than BACKOFF_RESET_MS ago.
+--- Schedules the next attempt and returns its delay in ms. The delay doubles with each attempt, and
+--- is reset if the previous attempt was due more than BACKOFF_RESET_MS ago.
 function Backoff:postpone()
   local now_ms = core.now_ms()
   if now_ms - self.due_ms > BACKOFF_RESET_MS then

@@ -1,4 +1,5 @@
--- moonkeeper apps: deploys apps through the Raft log and inspects them. The actions are implemented in apps/.
+-- moonkeeper apps: deploys apps through the Raft log and inspects them. The actions are implemented
+-- in apps/.
 local call = require "moonkeeper.cli.apps.call"
 local console = require "moonkeeper.cli.apps.console"
 local deploy = require "moonkeeper.cli.apps.deploy"

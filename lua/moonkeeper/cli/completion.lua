@@ -1,7 +1,9 @@
--- moonkeeper completion: generates shell completion scripts from the declarations of the subcommands.
+-- moonkeeper completion: generates shell completion scripts from the declarations of the
+-- subcommands.
 local cli = require "moonkeeper.cli"
 
--- Both shells run this code. They complete file names if there are no candidates. run() fills in each @name@.
+-- Both shells run this code. They complete file names if there are no candidates. run() fills in
+-- each @name@.
 local COMMON = [=[
 # Sets `words_next` to the words that can follow the command $1. Also sets `flags`, and `value_flags` to
 # the flags that take a value. After an operand, the flags of the command remain in effect.
@@ -119,8 +121,8 @@ local function format_case(command, words_next, flags)
   )
 end
 
--- Returns the branches of the `case` statement in _moonkeeper_select(): one for the program itself, and
--- one for each subcommand and action.
+-- Returns the branches of the `case` statement in _moonkeeper_select(): one for the program itself,
+-- and one for each subcommand and action.
 local function list_cases(subcommands)
   local names = join_names(subcommands)
   local cases = { format_case("moonkeeper", names, { { name = "version" } }) }

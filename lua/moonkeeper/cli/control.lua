@@ -1,6 +1,6 @@
--- Reads and writes the control records of moonkeeper.api.cluster.controls for operator commands. A record is
--- identified by a kind, such as "node", and a name, such as "n1/drain". A command only writes the record and
--- waits; the nodes carry it out.
+-- Reads and writes the control records of moonkeeper.api.cluster.controls for operator commands. A
+-- record is identified by a kind, such as "node", and a name, such as "n1/drain". A command only
+-- writes the record and waits; the nodes carry it out.
 local cli = require "moonkeeper.cli"
 local keys = require "moonkeeper.util.control_keys"
 local names = require "moonkeeper.util.names"
@@ -8,8 +8,8 @@ local survey = require "moonkeeper.cli.survey"
 
 local control = {}
 
---- Returns the name under which a command is recorded. A client on the node's own host needs no token, so it
---- is identified by its login name.
+--- Returns the name under which a command is recorded. A client on the node's own host needs no
+--- token, so it is identified by its login name.
 function control.identify_user()
   local name = cli.request "whoami"
   if name and name ~= "" then
@@ -19,10 +19,11 @@ function control.identify_user()
   return login and login .. " (local)" or "a local administrator"
 end
 
---- Commits a record and returns its version. Adds the fields `user` and `at_ms`, which the node replaces
---- (src/auth/actions.h). Returns nil and an error on failure.
+--- Commits a record and returns its version. Adds the fields `user` and `at_ms`, which the node
+--- replaces (src/auth/actions.h). Returns nil and an error on failure.
 ---@param record table `action` completes the sentence "USER ...". `moonkeeper status` lists a record that has
---- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
+--- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the
+--- state.
 function control.try_set(kind, name, record, if_version)
   record.user = control.identify_user()
   record.at_ms = cli.now_ms()
@@ -66,8 +67,8 @@ function control.get_state(kind, name)
   return record.state
 end
 
---- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
---- KIND/NAME. `level` is described at cli.read_options().
+--- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all
+--- records by KIND/NAME. `level` is described at cli.read_options().
 function control.try_list(kind, level)
   local records = {}
   local prefix = kind and keys.path(kind, "") or keys.PREFIX
@@ -103,12 +104,12 @@ function control.list_applied(cluster, kind)
   return survey.read_state(cluster, subject, control.try_list, kind, cli.APPLIED)
 end
 
---- Waits until a command has been carried out, by calling check() every poll_ms. As soon as check() returns
---- something other than nil, that value is returned. After timeout_ms, the result is nil. During a long wait,
---- the nodes that do not apply the log are named on stderr.
+--- Waits until a command has been carried out, by calling check() every poll_ms. As soon as check()
+--- returns something other than nil, that value is returned. After timeout_ms, the result is nil.
+--- During a long wait, the nodes that do not apply the log are named on stderr.
 ---
---- check() returns `nil, true` while work is stopping or starting. The time limit then starts again, because
---- the work has its own limits, such as its grace period.
+--- check() returns `nil, true` while work is stopping or starting. The time limit then starts
+--- again, because the work has its own limits, such as its grace period.
 function control.wait(timeout_ms, poll_ms, check)
   local until_ms = cli.now_ms() + timeout_ms
   while true do
@@ -127,8 +128,9 @@ function control.wait(timeout_ms, poll_ms, check)
   end
 end
 
---- Returns the operand NODE, which defaults to the node on this host. Exits if the operand is missing and the
---- command does not use the local socket, because it could then have contacted any node.
+--- Returns the operand NODE, which defaults to the node on this host. Exits if the operand is
+--- missing and the command does not use the local socket, because it could then have contacted any
+--- node.
 function control.read_node(operand)
   if operand then
     return operand

@@ -1,12 +1,12 @@
--- moonkeeper diagnostics: writes one file for a bug report. It uses only methods that need no quorum, and
--- none that returns stored values or the settings, logs or traces of apps.
+-- moonkeeper diagnostics: writes one file for a bug report. It uses only methods that need no
+-- quorum, and none that returns stored values or the settings, logs or traces of apps.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 local track_changes = require "moonkeeper.cli.events.changes"
 
--- Returns a member's reply, or nil. A failure is added to report.missing, because a partial report is still
--- useful. Only a lack of permission ends the command.
+-- Returns a member's reply, or nil. A failure is added to report.missing, because a partial report
+-- is still useful. Only a lack of permission ends the command.
 local function ask(report, node, method)
   local reply, err = survey.ask(node, method)
   if reply then
@@ -25,8 +25,8 @@ local function ask(report, node, method)
   table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, reason))
 end
 
--- Returns the element of report.nodes for a reachable survey.Node. Its metrics are a list of sample lines,
--- without the comments of the Prometheus format.
+-- Returns the element of report.nodes for a reachable survey.Node. Its metrics are a list of sample
+-- lines, without the comments of the Prometheus format.
 local function describe_node(report, node)
   local result = ask(report, node, "diagnostics") or {}
   local samples = mk.array {}
@@ -49,8 +49,8 @@ local function fetch_events(report, node)
   return reply.events or {}
 end
 
--- Fills report.events and report.crashes, oldest first. The histories of the nodes differ during a partition,
--- so the report has their union.
+-- Fills report.events and report.crashes, oldest first. The histories of the nodes differ during a
+-- partition, so the report has their union.
 local function add_events(report, nodes)
   -- is_new(event) is true if the event is unknown so far, has recurred or has a new cause.
   local is_new = track_changes()
@@ -81,8 +81,8 @@ local function add_events(report, nodes)
   end
 end
 
--- Takes what follows "://" in a URL. Returns a replacement for "://" and that text which shows only the host,
--- or nil if there is nothing to omit.
+-- Takes what follows "://" in a URL. Returns a replacement for "://" and that text which shows only
+-- the host, or nil if there is nothing to omit.
 local function shorten_url(rest)
   local without_user = rest:gsub("^[^/]*@", "")
   local host = without_user:match "^[^/?#]*"
@@ -96,8 +96,8 @@ local function shorten_url(rest)
   return ("://%s/(omitted)"):format(host)
 end
 
--- Reduces each URL in a table and its subtables to its scheme and host. Messages quote the errors of scripts
--- and programs, and any other part of a URL can be a credential.
+-- Reduces each URL in a table and its subtables to its scheme and host. Messages quote the errors
+-- of scripts and programs, and any other part of a URL can be a credential.
 local function shorten_urls(fields)
   for key, value in pairs(fields) do
     if type(value) == "table" then
@@ -130,7 +130,8 @@ local function collect()
   return report
 end
 
--- Returns JSON with one line per field or list element, so that the file can be reviewed and searched.
+-- Returns JSON with one line per field or list element, so that the file can be reviewed and
+-- searched.
 local function format_json(value, indent)
   if type(value) ~= "table" or next(value) == nil then
     return cli.to_json(value)

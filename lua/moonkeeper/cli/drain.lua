@@ -1,9 +1,11 @@
--- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
--- only writes control records and watches; the nodes move the work, so interrupting the command is harmless.
+-- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The
+-- command only writes control records and watches; the nodes move the work, so interrupting the
+-- command is harmless.
 --
--- moonkeeper.work.drain defines the states of the drain record, and finds the obstacles to stopping the node.
--- When a check finds none, the command writes the completion record, and succeeds if a second check finds
--- none either. If obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
+-- moonkeeper.work.drain defines the states of the drain record, and finds the obstacles to stopping
+-- the node. When a check finds none, the command writes the completion record, and succeeds if a
+-- second check finds none either. If obstacles remain for drain.COMPLETION_MS, it restores the
+-- record with which it started.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"
@@ -17,9 +19,9 @@ local REASONS_SHOWN = 10
 
 local has_noted_denial = false
 
--- Returns the deployed apps by name, or nil and an error. Two errors yield an empty table instead. The state
--- machine does not exist before the first deployment. And only administrators may read it, but other
--- operators must still be able to drain a node.
+-- Returns the deployed apps by name, or nil and an error. Two errors yield an empty table instead.
+-- The state machine does not exist before the first deployment. And only administrators may read
+-- it, but other operators must still be able to drain a node.
 local function list_apps()
   local apps, err = cli.request_machine("query", "mk.apps", "list")
   if apps then
@@ -38,7 +40,8 @@ local function list_apps()
   return {}
 end
 
--- Returns a survey.Cluster with the fields `apps` and `draining` (a set of node IDs), or nil and an error.
+-- Returns a survey.Cluster with the fields `apps` and `draining` (a set of node IDs), or nil and an
+-- error.
 local function fetch_cluster()
   local cluster, survey_err = survey.try_collect()
   if not cluster then
@@ -63,9 +66,9 @@ local function fetch_cluster()
   return cluster
 end
 
--- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
--- The second result is true if the first reason is a failure that waiting does not resolve. Exits if the node
--- has been undrained or removed.
+-- Returns the reasons to wait. A failed request is one of them, because the leadership is expected
+-- to move. The second result is true if the first reason is a failure that waiting does not
+-- resolve. Exits if the node has been undrained or removed.
 local function find_obstacles(id, check)
   local cluster, err = fetch_cluster()
   if not cluster then
@@ -109,7 +112,8 @@ local function write_completion(progress, now_ms)
     progress.version = version
     progress.completed_ms = now_ms
   else
-    -- Another command has changed the record. The next check follows that record, or notices the undrain.
+    -- Another command has changed the record. The next check follows that record, or notices the
+    -- undrain.
     local _, current_version = control.get("node", name)
     progress.version = current_version or progress.version
   end
@@ -119,8 +123,8 @@ local function write_completion(progress, now_ms)
   progress.shown_ms = now_ms
 end
 
--- Returns true if the completion record has been in effect for its whole time limit. A check that has found
--- no obstacle, and only needs to confirm that, may finish first.
+-- Returns true if the completion record has been in effect for its whole time limit. A check that
+-- has found no obstacle, and only needs to confirm that, may finish first.
 local function is_completion_overdue(progress, now_ms)
   if not progress.completed_ms then
     return false
@@ -129,8 +133,8 @@ local function is_completion_overdue(progress, now_ms)
     and not progress.check:is_confirming()
 end
 
--- Replaces the completion record with the one with which the command started. The command has not reported
--- that the node can be stopped, so the node must take failing work back again.
+-- Replaces the completion record with the one with which the command started. The command has not
+-- reported that the node can be stopped, so the node must take failing work back again.
 local function revoke_completion(progress, first_record)
   local version = control.set("node", progress.id .. "/drain", first_record, progress.version)
   progress.version = version or progress.version
@@ -189,8 +193,8 @@ local function wait_for_drain(id, first_record, version, timeout_ms)
   end
 end
 
--- Writes the record that starts the drain, and returns it and its version. Even if the node is already
--- draining, the write tests whether the other voters can store entries.
+-- Writes the record that starts the drain, and returns it and its version. Even if the node is
+-- already draining, the write tests whether the other voters can store entries.
 local function start_drain(id)
   while true do -- Another command may change the record between the read and the write.
     local current, current_version = control.get("node", id .. "/drain")
@@ -208,8 +212,8 @@ local function run(args, flags)
   local timeout_ms = cli.duration("deadline", deadline)
   control.require_member("drain", id)
   local record, version = start_drain(id)
-  -- If an earlier drain is already complete, start_drain() has written a completion record, which is not
-  -- pending.
+  -- If an earlier drain is already complete, start_drain() has written a completion record, which
+  -- is not pending.
   local was_drained = not record.is_pending
   local remaining = wait_for_drain(id, record, version, timeout_ms)
   if remaining then

@@ -1,9 +1,10 @@
--- Library for subcommands written in Lua. It runs in the command-line process, not in a node, and extends
--- the C primitives of moonkeeper.cli.core. See src/cli/README.md for how to define a subcommand.
+-- Library for subcommands written in Lua. It runs in the command-line process, not in a node, and
+-- extends the C primitives of moonkeeper.cli.core. See src/cli/README.md for how to define a
+-- subcommand.
 --
--- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h), which cli.decode()
--- converts to tables. cli.exit(), cli.fail(), cli.fail_with(), cli.usage_error() and cli.invalid_flag() do
--- not return.
+-- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h), which
+-- cli.decode() converts to tables. cli.exit(), cli.fail(), cli.fail_with(), cli.usage_error() and
+-- cli.invalid_flag() do not return.
 local core = require "moonkeeper.cli.core"
 local mk = require "moonkeeper"
 
@@ -18,10 +19,11 @@ cli.TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03
 cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
 cli.APPLIED = {} -- a read level; see read_options()
 
--- ---- output and errors ---------------------------------------------------------------------------
+-- ---- output and errors --------------------------------------------------------------------------
 
--- Subcommands print text that other users control, so the standard functions are replaced with versions that
--- escape control characters. cli.write_data prints data that must reach a pipe unchanged.
+-- Subcommands print text that other users control, so the standard functions are replaced with
+-- versions that escape control characters. cli.write_data prints data that must reach a pipe
+-- unchanged.
 function io.write(...) -- luacheck: ignore 122
   return io.stdout:write(core.escape(table.concat { ... }, IS_MULTILINE))
 end
@@ -64,9 +66,9 @@ function cli.note_once(message)
   end
 end
 
--- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format
--- consists of the first column. `columns` has the titles, separated by "|"; a leading ">" aligns a column to
--- the right. A cell is a value or { value, style }.
+-- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple
+-- format consists of the first column. `columns` has the titles, separated by "|"; a leading ">"
+-- aligns a column to the right. A cell is a value or { value, style }.
 function cli.print_list(items, columns, to_row)
   if cli.output == "json" then
     return cli.print(items)
@@ -83,8 +85,8 @@ function cli.print_list(items, columns, to_row)
   end
 end
 
--- Prints the outcome of a command that can change something: `record` for -o json, and otherwise the
--- formatted line. record.changed is false if the requested state already held.
+-- Prints the outcome of a command that can change something: `record` for -o json, and otherwise
+-- the formatted line. record.changed is false if the requested state already held.
 function cli.confirm(record, format, ...)
   assert(type(record.changed) == "boolean")
   if cli.output == "json" then
@@ -101,9 +103,9 @@ function cli.confirm_quietly(...)
   end
 end
 
--- Returns the longest time that the work of the contacted node may take to stop. A request that stops work
--- must wait for that much longer, so a long time is announced on stderr. Returns 0 if the user may not read
--- the node's status.
+-- Returns the longest time that the work of the contacted node may take to stop. A request that
+-- stops work must wait for that much longer, so a long time is announced on stderr. Returns 0 if
+-- the user may not read the node's status.
 function cli.fetch_grace_ms()
   local status, err = cli.request "status"
   if err and err.code == "denied" then
@@ -147,7 +149,8 @@ function cli.format_time(ms)
   return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
 end
 
--- Returns the element of a list with this `name`. Otherwise returns nil and the most similar name, if any.
+-- Returns the element of a list with this `name`. Otherwise returns nil and the most similar name,
+-- if any.
 function cli.find_named(list, name)
   local names = {}
   for i, element in ipairs(list) do
@@ -199,7 +202,7 @@ function cli.past_time_flag(flags, name)
   return cli.now_ms() - cli.duration(name, text)
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 -- Reports the error of a request and exits with the corresponding exit code.
 function cli.fail_with(err)
@@ -214,8 +217,8 @@ function cli.check(result, err)
   return result
 end
 
--- Like check(), but returns nil for the error "not_found". That suits a deletion, which may find nothing to
--- delete, and a query for something that may have been deleted.
+-- Like check(), but returns nil for the error "not_found". That suits a deletion, which may find
+-- nothing to delete, and a query for something that may have been deleted.
 function cli.check_deletion(result, err)
   if err and err.code == "not_found" then
     return nil
@@ -229,8 +232,8 @@ function cli.call(method, ...)
 end
 
 -- Sends a "query" or "propose" request to a state machine. Returns the result, or nil and an error.
--- Every proposal carries a request ID, which makes retries safe. The ID and the default timeout are stored in
--- `options`, so a caller that passes the same table again repeats the same proposal.
+-- Every proposal carries a request ID, which makes retries safe. The ID and the default timeout are
+-- stored in `options`, so a caller that passes the same table again repeats the same proposal.
 function cli.request_machine(method, machine, name, args, options)
   options = options or {}
   options.timeout_ms = options.timeout_ms or cli.timeout_ms()
@@ -255,8 +258,8 @@ function cli.call_machine(...)
   return cli.check(cli.request_machine(...))
 end
 
--- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read before any is
--- printed, because the cursor could expire while a write to stdout is blocked.
+-- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read
+-- before any is printed, because the cursor could expire while a write to stdout is blocked.
 function cli.read_range(args, level)
   local page = cli.call("range", args, { read = level, timeout_ms = cli.timeout_ms() })
   local pages = { page }
@@ -279,7 +282,7 @@ function cli.machine_args(argument)
   return args
 end
 
--- ---- requests that return ordinary tables instead of views ---------------------------------------
+-- ---- requests that return ordinary tables instead of views --------------------------------------
 
 function cli.query(machine, name, args)
   return cli.decode(cli.call_machine("query", machine, name, args))
@@ -299,8 +302,8 @@ function cli.each_decoded_record(args, level, visit)
   end
 end
 
--- Returns all kv records whose keys start with the prefix. The `level` argument is the read consistency level
--- given with the --read option, or nil. `revision` defaults to the latest.
+-- Returns all kv records whose keys start with the prefix. The `level` argument is the read
+-- consistency level given with the --read option, or nil. `revision` defaults to the latest.
 function cli.list(prefix, level, revision)
   local items = mk.array {}
   cli.each_decoded_record({ prefix = prefix, revision = revision }, level, function(record)
@@ -309,7 +312,7 @@ function cli.list(prefix, level, revision)
   return items
 end
 
--- ---- definitions ---------------------------------------------------------------------------------
+-- ---- definitions --------------------------------------------------------------------------------
 
 -- Returns the keys of a table in the format of the `keywords` field of a definition.
 function cli.keywords(handlers)
@@ -321,8 +324,8 @@ function cli.keywords(handlers)
   return table.concat(names, " ")
 end
 
--- Returns the definition of a subcommand, with the defaults of its actions filled in. A subcommand that is
--- not in this directory belongs to the bundled script of the same name.
+-- Returns the definition of a subcommand, with the defaults of its actions filled in. A subcommand
+-- that is not in this directory belongs to the bundled script of the same name.
 function cli.load_command(name)
   local is_built_in = cli.embedded_file(("moonkeeper/cli/%s.lua"):format(name))
   local command = require(is_built_in and "moonkeeper.cli." .. name or name .. ".commands")

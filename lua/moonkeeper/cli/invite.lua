@@ -16,7 +16,8 @@ local function run(_, flags)
   end
   local secret, hash = cli.new_join_secret()
   local text = token.format(secret, cli.call "members")
-  -- An invitation appears in the member list, so it needs a name there, which also serves to revoke it.
+  -- An invitation appears in the member list, so it needs a name there, which also serves to revoke
+  -- it.
   local name = ("invited-%02x%02x%02x"):format(hash:byte(1, 3))
   cli.call("members_invite", name, cli.binary(hash), hosts, minutes, cli.timeout_ms())
   cli.confirm({ name = name, token = text, changed = true }, "moonkeeper join %s", text)

@@ -1,8 +1,10 @@
--- `cron logs` and `tasks logs`: print the output of a run's attempts, which is on the nodes that executed
--- them. The replicated record has only the tail of the latest attempt. Remarks go to stderr.
+-- `cron logs` and `tasks logs`: print the output of a run's attempts, which is on the nodes that
+-- executed them. The replicated record has only the tail of the latest attempt. Remarks go to
+-- stderr.
 --
--- The tail is the end of the output, in run.output. An attempt is identified by its fencing token, and
--- run.token identifies the latest attempt. run.lost means that the node of that attempt has failed.
+-- The tail is the end of the output, in run.output. An attempt is identified by its fencing token,
+-- and run.token identifies the latest attempt. run.lost means that the node of that attempt has
+-- failed.
 --
 -- While an attempt runs, its output is fetched from its node. Once it has ended, the rest comes
 -- from the tail if that is the whole output, and otherwise from the node. If the node cannot supply
@@ -13,7 +15,8 @@ local POLL_MS = 250
 local BUSY_MS = 50 -- pause after a node has answered "busy"
 local BUSY_TRIES = 40 -- number of such answers in a row after which the request fails
 local TAIL_BYTES_MAX = 4096
-local NOT_STORED_PATTERN = "^%(output not stored" -- replaces a tail that is too large or over the quota
+-- replaces a tail that is too large or over the quota
+local NOT_STORED_PATTERN = "^%(output not stored"
 local CUT_MARK = "..." -- precedes a tail that is not the whole output
 
 local logs = {}
@@ -22,8 +25,8 @@ logs.ATTEMPT_FLAG = { "attempt", "N", "show this attempt instead of the latest" 
 logs.FOLLOW_FLAG =
   { "follow", false, "keep printing until the run or the selected attempt has ended", "f" }
 
--- Returns { attempt, node, token } for the attempt with this number, or nil. The fields of the latest attempt
--- are in the run itself.
+-- Returns { attempt, node, token } for the attempt with this number, or nil. The fields of the
+-- latest attempt are in the run itself.
 local function find_attempt(run, number)
   if run.attempt == number and run.node then
     return run
@@ -39,8 +42,8 @@ local function is_finished(run)
   return run.state ~= "queued" and run.state ~= "running"
 end
 
--- Returns the state of a run after a short delay. A run can outlast an outage of the cluster, so the request
--- is repeated until it has a definite result.
+-- Returns the state of a run after a short delay. A run can outlast an outage of the cluster, so
+-- the request is repeated until it has a definite result.
 local function poll_run(queue, run)
   while true do
     cli.sleep(POLL_MS)
@@ -147,7 +150,8 @@ function Printer:finish(run)
     return self:write(tail:sub(self.offset + 1))
   end
   local err = self:fetch(run)
-  -- For an attempt that has printed nothing, the node has no output to find, and that is not a failure.
+  -- For an attempt that has printed nothing, the node has no output to find, and that is not a
+  -- failure.
   local was_silent = not run.output and not run.lost and run.token == self.attempt.token
   if err and err.code == "not_found" and was_silent then
     return nil
@@ -167,8 +171,8 @@ function Printer:finish(run)
   self:write(tail)
 end
 
--- Prints the attempt's output so far or, if `is_following`, until the attempt finishes. Returns the latest
--- state of the run, and an error if output is unavailable.
+-- Prints the attempt's output so far or, if `is_following`, until the attempt finishes. Returns the
+-- latest state of the run, and an error if output is unavailable.
 function Printer:print(run, is_following)
   local last_err
   while run.state == "running" and run.token == self.attempt.token do
@@ -205,8 +209,8 @@ local function require_attempt(run, number)
   )
 end
 
---- Implements the subcommand for an mk.Run of a moonkeeper.cli.queue. It prints one attempt. With --follow
---- and without --attempt, it continues with each later attempt until the run has finished.
+--- Implements the subcommand for an mk.Run of a moonkeeper.cli.queue. It prints one attempt. With
+--- --follow and without --attempt, it continues with each later attempt until the run has finished.
 function logs.show(queue, run, flags)
   local number = cli.integer_flag(flags, "attempt", "the number of an attempt")
     or math.max(1, run.attempt)
@@ -232,8 +236,8 @@ function logs.show(queue, run, flags)
     if err and not follows_run then
       cli.fail(err.code, printer:describe(err))
     end
-    -- A node can claim a run and return it without starting it. The next attempt then has the same number,
-    -- so the number advances only if the run still records the attempt that was printed.
+    -- A node can claim a run and return it without starting it. The next attempt then has the same
+    -- number, so the number advances only if the run still records the attempt that was printed.
     local recorded = find_attempt(run, number)
     if recorded and recorded.token == attempt.token then
       if err then

@@ -20,8 +20,8 @@ local FORCE_FLAG =
   { "force", false, "allow any prefix, even if it covers all keys, locks or protected keys" }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
--- Returns the record of a key, which has no `version` if the key does not exist. Only a range read can
--- look at an earlier revision.
+-- Returns the record of a key, which has no `version` if the key does not exist. Only a range read
+-- can look at an earlier revision.
 local function read_record(key, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
   if not revision then
@@ -49,10 +49,10 @@ local function get(args, flags)
   end
 end
 
--- ---- set, delete ---------------------------------------------------------------------------------
+-- ---- set, delete --------------------------------------------------------------------------------
 
--- Returns the arguments and options of a command that changes a key. A lock's fencing token is passed as
--- an argument, and a leadership token is passed as an option.
+-- Returns the arguments and options of a command that changes a key. A lock's fencing token is
+-- passed as an argument, and a leadership token is passed as an option.
 local function prepare_change(key, flags)
   if not flags.fence then
     return { key = key }
@@ -76,7 +76,8 @@ local function is_already_set(key, value)
   return cli.to_msgpack(record.value) == cli.to_msgpack(cli.decode(value))
 end
 
--- Returns the operand VALUE. JSON null becomes mk.null, because nil would omit the value from the command.
+-- Returns the operand VALUE. JSON null becomes mk.null, because nil would omit the value from the
+-- command.
 local function read_value(argument, is_json)
   local text = cli.read_argument(argument)
   if not is_json then
@@ -100,8 +101,8 @@ local function set(args, flags)
     cli.usage_error(("--ttl must be at least %dms; omit it for a permanent key"):format(TTL_MIN_MS))
   end
   change.value = read_value(args[2], flags.json)
-  -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is still written,
-  -- because a write also checks the fence and notifies the watchers.
+  -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is
+  -- still written, because a write also checks the fence and notifies the watchers.
   local changed = cli.output ~= "json"
     or change.ttl_ms ~= nil
     or not is_already_set(change.key, change.value)
@@ -118,9 +119,9 @@ local function starts_with(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
--- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events of
--- bundled:notify, which it stores under its own prefix followed by "dead/", do not count, because it is the
--- operator who deletes them.
+-- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events
+-- of bundled:notify, which it stores under its own prefix followed by "dead/", do not count,
+-- because it is the operator who deletes them.
 local function covers_own_records(prefix, protected_prefixes)
   for _, protected in ipairs(protected_prefixes) do
     if starts_with(protected, prefix) then
@@ -216,7 +217,7 @@ local function delete(args, flags)
   end
 end
 
--- ---- list ----------------------------------------------------------------------------------------
+-- ---- list ---------------------------------------------------------------------------------------
 
 -- Formats non-text values as JSON and truncates the result at a character boundary.
 local function to_cell(value)
@@ -228,7 +229,8 @@ local function to_cell(value)
   if #text <= CELL_BYTES_MAX then
     return text
   end
-  -- With the count 0, utf8.offset() finds the start of the character that contains the first excess byte.
+  -- With the count 0, utf8.offset() finds the start of the character that contains the first excess
+  -- byte.
   return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
 end
 
@@ -313,7 +315,7 @@ local function list(args, flags)
   end
 end
 
--- ---- restore -------------------------------------------------------------------------------------
+-- ---- restore ------------------------------------------------------------------------------------
 
 -- Returns a list of { key, value } from the source that --revision or --backup names. A key with a
 -- lease or a TTL is omitted, because the copy would never expire.
@@ -373,10 +375,11 @@ local function restore(args, flags)
   )
 end
 
--- ---- watch ---------------------------------------------------------------------------------------
+-- ---- watch --------------------------------------------------------------------------------------
 
--- Prints each change in a watch reply as JSON, with the added field `last`, which marks the final change of a
--- log entry. The changes of an entry are never split across replies, so the final change of a reply has it.
+-- Prints each change in a watch reply as JSON, with the added field `last`, which marks the final
+-- change of a log entry. The changes of an entry are never split across replies, so the final
+-- change of a reply has it.
 local function print_changes(changes)
   local all = {} -- Indexing a view scans it from the start, so each element is looked up only once.
   for i, change in ipairs(changes) do
@@ -401,7 +404,8 @@ local function watch(args, flags)
     cli.invalid_flag(flags, "from-index", "a log index")
   end
   while true do
-    local wait_ms = cli.timeout_ms() // 2 + 1 -- An idle node must reply before the request times out.
+    -- An idle node must reply before the request times out.
+    local wait_ms = cli.timeout_ms() // 2 + 1
     local reply = cli.call("changes", args[1] or "", from, wait_ms)
     if (reply.compacted or 0) > 0 then
       cli.fail(
@@ -417,7 +421,7 @@ local function watch(args, flags)
   end
 end
 
--- ---- history -------------------------------------------------------------------------------------
+-- ---- history ------------------------------------------------------------------------------------
 
 -- Returns the changes of a key so far, and the index from which that list is complete.
 local function read_history(key)

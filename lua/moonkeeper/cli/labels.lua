@@ -1,4 +1,5 @@
--- moonkeeper labels: lists and changes the labels of the nodes, which the placement of jobs refers to.
+-- moonkeeper labels: lists and changes the labels of the nodes, which the placement of jobs refers
+-- to.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -8,8 +9,8 @@ local REMOVE <const> = false
 local LABELS_MAX = 256
 local LABEL_BYTES_MAX = 128
 
--- Returns the labels in a control record, which may be nil. Anything that is not a label is ignored, so that
--- a change repairs the record.
+-- Returns the labels in a control record, which may be nil. Anything that is not a label is
+-- ignored, so that a change repairs the record.
 local function labels_of(record)
   local labels = mk.array {}
   if not record or type(record.labels) ~= "table" then
@@ -55,7 +56,8 @@ local function check_label(label)
   )
 end
 
--- Returns the sorted labels that result from adding or removing `names`. Exits if there are too many.
+-- Returns the sorted labels that result from adding or removing `names`. Exits if there are too
+-- many.
 local function apply(current, names, is_added)
   local set = {}
   local labels = mk.array {}
@@ -79,13 +81,15 @@ local function apply(current, names, is_added)
   return labels
 end
 
--- Adds or removes labels in the node's control record. Returns its labels, and whether they have changed.
+-- Adds or removes labels in the node's control record. Returns its labels, and whether they have
+-- changed.
 local function update_record(id, names, is_added)
   local format = is_added and "added the labels %s to %s" or "removed the labels %s from %s"
   local action = format:format(table.concat(names, ", "), id)
   while true do -- Another operator may change the labels at the same time.
     local record, version = control.get("node", id .. "/labels")
-    -- A former member may have left its record behind, and it must be possible to remove those labels.
+    -- A former member may have left its record behind, and it must be possible to remove those
+    -- labels.
     if is_added or not record then
       control.require_member("label", id)
     end

@@ -21,7 +21,8 @@ local function list()
   )
 end
 
--- Waits until a state machine has left the given state or no longer exists. Exits if its migration fails.
+-- Waits until a state machine has left the given state or no longer exists. Exits if its migration
+-- fails.
 local function await_end_of(state, name)
   local has_waited = false
   while true do
@@ -50,8 +51,8 @@ end
 local function install(args)
   local source, name, version = cli.read_machine(args[1])
   machines.note_reserved_name(args[1], name)
-  -- The former version shows whether the command changes anything. The list of state machines is local to
-  -- the contacted node, so a barrier first brings that node up to date.
+  -- The former version shows whether the command changes anything. The list of state machines is
+  -- local to the contacted node, so a barrier first brings that node up to date.
   cli.call("barrier", cli.timeout_ms())
   local former = cli.find_named(cli.call "machines", name) or {}
   local installed = cli.decode(cli.call("load", source, { timeout_ms = cli.timeout_ms() }))

@@ -1,5 +1,5 @@
--- moonkeeper manual: generates the manual page and conf/reference/COMMANDS.md from the declarations of the
--- subcommands.
+-- moonkeeper manual: generates the manual page and conf/reference/COMMANDS.md from the declarations
+-- of the subcommands.
 local cli = require "moonkeeper.cli"
 
 local COLUMNS = 100
@@ -9,16 +9,17 @@ local INTRODUCTION = "Flags may appear anywhere before a -- argument. Most flags
   .. "variable. The flags --fence, --lock, --node and --watchdog, and --http of run, have no variable. "
   .. "A duration has the unit ms, s, m, h or d, as in 30s."
 
--- ---- formats -------------------------------------------------------------------------------------
--- A format has the functions heading(level, text), paragraph(text), verbatim(text) and item(term, text), and
--- the separator of blocks. Each function returns text without a final line feed.
+-- ---- formats ------------------------------------------------------------------------------------
+-- A format has the functions heading(level, text), paragraph(text), verbatim(text) and item(term,
+-- text), and the separator of blocks. Each function returns text without a final line feed.
 
 local roff = { separator = "\n" }
 
 local function escape_roff(text)
   local escaped =
     text:gsub("[\\'`-]", { ["\\"] = "\\e", ["'"] = "\\(aq", ["`"] = "\\(ga", ["-"] = "\\-" })
-  -- roff takes a line that starts with a period for a request. The frontier matches at the start of a line.
+  -- roff takes a line that starts with a period for a request. The frontier matches at the start of
+  -- a line.
   return (escaped:gsub("%f[^\n\0]%.", "\\&."))
 end
 
@@ -52,7 +53,8 @@ local function wrap(first, text, indent)
   local lines = { first }
   for word in text:gmatch "%S+" do
     local line = lines[#lines]
-    -- At the start of a line, Markdown would take such a word for a list marker, a heading or a quotation.
+    -- At the start of a line, Markdown would take such a word for a list marker, a heading or a
+    -- quotation.
     local would_start_block = word:find "^[-+#>]$" or word:find "^%d+%.$"
     if line == "" then
       lines[#lines] = word
@@ -81,7 +83,7 @@ function markdown.item(term, text)
   return wrap(("- `%s`:"):format(term), escape_markdown(text), "  ")
 end
 
--- ---- contents ------------------------------------------------------------------------------------
+-- ---- contents -----------------------------------------------------------------------------------
 
 -- A page is a list of formatted blocks, with its format in the field `format`.
 local Page = {}
@@ -100,7 +102,8 @@ function Page:print()
   print(table.concat(self, self.format.separator))
 end
 
--- Adds a description. As in --help, indented lines keep their layout and other lines form paragraphs.
+-- Adds a description. As in --help, indented lines keep their layout and other lines form
+-- paragraphs.
 function Page:add_description(text)
   local blocks = {}
   local block

@@ -56,13 +56,15 @@ local function find_member(members, id)
   return {}
 end
 
--- Must be called before a change. Returns a function that prints the members after that change. The reply to
--- a change does not say whether it had an effect, so JSON output compares one field of the member.
+-- Must be called before a change. Returns a function that prints the members after that change. The
+-- reply to a change does not say whether it had an effect, so JSON output compares one field of the
+-- member.
 local function prepare_report(id, field)
   if cli.output ~= "json" then
     return print_members
   end
-  cli.request("barrier", cli.timeout_ms()) -- A failure must not keep an operator from repairing a cluster.
+  -- A failure must not keep an operator from repairing a cluster.
+  cli.request("barrier", cli.timeout_ms())
   local before = find_member(cli.call "members", id)[field]
   return function(members)
     cli.print { members = members, changed = find_member(members, id)[field] ~= before }
@@ -108,8 +110,8 @@ local function count_roles(members)
   return voters, learners
 end
 
--- Returns true if the cluster has a witness, and `id` is its only server, that is, a voter that runs work.
--- `records` are the control records of the kind "node".
+-- Returns true if the cluster has a witness, and `id` is its only server, that is, a voter that
+-- runs work. `records` are the control records of the kind "node".
 local function is_last_server(id, records)
   if not next(records) then
     return false
@@ -215,7 +217,8 @@ local function replace(id)
   -- The invitation has a join token only if the nodes authenticate each other with keys.
   local has_keys = invited and invited.hosts > 0
   if has_keys then
-    -- The token lists the members after the change, so the new node does not trust the replaced one.
+    -- The token lists the members after the change, so the new node does not trust the replaced
+    -- one.
     local text = token.format(secret, members)
     cli.confirm({ id = id, token = text, changed = true }, "moonkeeper join %s", text)
     next_step = "Within 24 hours, run this command on the replacement host and start its node."
@@ -228,8 +231,8 @@ local function replace(id)
   end
 end
 
--- run() receives the operands ID and ADDRESS, of which the action takes `count`, and the flags. `arguments`
--- describes the operands in a usage error.
+-- run() receives the operands ID and ADDRESS, of which the action takes `count`, and the flags.
+-- `arguments` describes the operands in a usage error.
 local ACTIONS = {
   list = { run = list, count = 0, arguments = "no arguments" },
   add = { run = add, count = 2, arguments = "ID ADDRESS: the new node's name and peer address" },

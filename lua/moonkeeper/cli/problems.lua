@@ -1,7 +1,9 @@
--- Prints the health problems listed in status replies. Used by the subcommands status and apps hooks.
+-- Prints the health problems listed in status replies. Used by the subcommands status and apps
+-- hooks.
 --
--- Reports with the same code, subject and remedy are one problem. It is printed once, with its highest
--- severity and a line for each different cause. The dashboard (overview.js) follows the same rule.
+-- Reports with the same code, subject and remedy are one problem. It is printed once, with its
+-- highest severity and a line for each different cause. The dashboard (overview.js) follows the
+-- same rule.
 local cli = require "moonkeeper.cli"
 
 local SIMILAR_SHOWN = 3 -- problems that are printed from a long series of similar ones
@@ -19,8 +21,8 @@ local problems = {}
 ---@field problem table The most severe report.
 ---@field causes problems.Cause[]
 
--- Returns a text that is equal for all reports of the same problem. A problem without a subject concerns the
--- node itself, so its cause must be equal too.
+-- Returns a text that is equal for all reports of the same problem. A problem without a subject
+-- concerns the node itself, so its cause must be equal too.
 local function identify(problem)
   local subject = problem.subject or ""
   if subject == "" then
@@ -29,9 +31,9 @@ local function identify(problem)
   return ("%s\n%s\n%s"):format(problem.code, subject, problem.remedy)
 end
 
--- Returns a text that is equal for all reports of the same cause. Each node has its own durations, backlogs
--- and error counts, so these numbers do not make a different cause. Any other number does, because it can be
--- an exit code or an address.
+-- Returns a text that is equal for all reports of the same cause. Each node has its own durations,
+-- backlogs and error counts, so these numbers do not make a different cause. Any other number does,
+-- because it can be an exit code or an address.
 local function identify_cause(problem)
   local text = problem.cause:gsub(" [%d.]+ m?s%f[%W]", " DURATION")
   text = text:gsub("%d+ entries", "entries")
@@ -78,8 +80,8 @@ local function merge_nodes(statuses)
   return merged
 end
 
--- Returns the same text for problems that differ only in their numbers and in the name of their subject,
--- such as the same failure of different jobs.
+-- Returns the same text for problems that differ only in their numbers and in the name of their
+-- subject, such as the same failure of different jobs.
 ---@param entry problems.Entry
 local function shape_of(entry)
   local problem = entry.problem

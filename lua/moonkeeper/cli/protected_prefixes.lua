@@ -1,4 +1,5 @@
--- Returns the prefixes of mk.kv.protect. Only an administrator can read them; others get an empty list.
+-- Returns the prefixes of mk.kv.protect. Only an administrator can read them; others get an empty
+-- list.
 local cli = require "moonkeeper.cli"
 
 return function()

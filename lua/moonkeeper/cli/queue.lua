@@ -1,5 +1,6 @@
--- The client of the mk.jobs state machine for `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status`.
--- A queue belongs to one deployment of such a script. queue/README.md defines the terms.
+-- The client of the mk.jobs state machine for `moonkeeper cron`, `moonkeeper tasks` and
+-- `moonkeeper status`. A queue belongs to one deployment of such a script. queue/README.md defines
+-- the terms.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -10,8 +11,10 @@ local RETRY_MS = 250
 local NOTE_MS = 2000 -- A longer wait is explained.
 local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
 local BLOCKED_MS = NOTE_MS // 2 -- A query that takes this long has been waiting for the run.
-local UNFINISHED_VERSION = 1 -- `version` in the result of the query "run" until the run has finished
-local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
+-- `version` in the result of the query "run" until the run has finished
+local UNFINISHED_VERSION = 1
+-- requests that can be limited to an owner
+local FOR_OWNERS = { run = true, runs = true, cancel = true }
 
 -- Converts the arguments of a task, in place, to their stored form (pack) and back (unpack).
 local arguments = require "moonkeeper.queue.arguments" {
@@ -42,9 +45,9 @@ function Queue.open(script, flags)
   }, Queue)
 end
 
---- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
---- denied, it and all later ones are limited to the user's own runs, for which the permission `submit`
---- suffices. The function modifies `args`.
+--- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs
+--- is denied, it and all later ones are limited to the user's own runs, for which the permission
+--- `submit` suffices. The function modifies `args`.
 function Queue:request(method, name, args, options)
   args.queue = self.name
   args.owner = FOR_OWNERS[name] and self.owner or nil
@@ -93,8 +96,9 @@ function Queue:query(name, args)
   return self:check(self:request("query", name, args, { read = self.read }))
 end
 
---- Sends an operator's command, and exits on failure. A command for many runs handles one page of them at a
---- time, so it is repeated. Returns the last reply, with the total of all pages in `count`, and `changed`.
+--- Sends an operator's command, and exits on failure. A command for many runs handles one page of
+--- them at a time, so it is repeated. Returns the last reply, with the total of all pages in
+--- `count`, and `changed`.
 function Queue:command(name, args)
   local count = 0
   local reply
@@ -118,8 +122,8 @@ function Queue:command(name, args)
   return reply
 end
 
--- Returns true while a canceled run is still running. `selection` is { id } for one run, or { kind } for all
--- runs of a kind. Exits if the one run has succeeded.
+-- Returns true while a canceled run is still running. `selection` is { id } for one run, or { kind
+-- } for all runs of a kind. Exits if the one run has succeeded.
 ---@param self cli.Queue
 local function is_stopping(self, selection)
   if selection.id then
@@ -137,8 +141,8 @@ local function is_stopping(self, selection)
   return false
 end
 
---- Waits until canceled runs have stopped. `selection` is { id } for one run, or { kind } for all runs of a
---- kind. Exits if the one run succeeds first, or after a timeout.
+--- Waits until canceled runs have stopped. `selection` is { id } for one run, or { kind } for all
+--- runs of a kind. Exits if the one run succeeds first, or after a timeout.
 function Queue:await_cancellation(selection)
   local function has_stopped()
     if is_stopping(self, selection) then
@@ -230,8 +234,9 @@ local function explain(self, id)
   return "it needs an eligible node with a free slot"
 end
 
---- Waits until a run has finished, through any outage of the cluster, and returns it. Reports on stderr what
---- it is waiting for. Exits if an explicit --timeout has passed since the queue was opened.
+--- Waits until a run has finished, through any outage of the cluster, and returns it. Reports on
+--- stderr what it is waiting for. Exits if an explicit --timeout has passed since the queue was
+--- opened.
 function Queue:wait(id)
   local deadline_ms = self.deadline_ms or math.huge
   local reported -- the reason in the latest note
@@ -281,8 +286,8 @@ function Queue:wait(id)
   end
 end
 
---- Returns the rows of the query "summary", which covers the kinds of all queues. The read is local, so that
---- it works without a quorum. Returns nil and an error on failure.
+--- Returns the rows of the query "summary", which covers the kinds of all queues. The read is
+--- local, so that it works without a quorum. Returns nil and an error on failure.
 ---@param opts { all: boolean? }? `all` includes the kinds that have nothing to report.
 function Queue.summarize(opts)
   local rows = mk.array {}

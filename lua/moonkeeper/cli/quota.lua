@@ -43,7 +43,8 @@ local function print_quota(quota)
   end
 end
 
--- Prints the quota and the node's warnings about it. `former_bytes` is the limit before a change, or nil.
+-- Prints the quota and the node's warnings about it. `former_bytes` is the limit before a change,
+-- or nil.
 local function report(former_bytes)
   local status = survey.call_local "status"
   local quota = cli.decode(status.state.quota)

@@ -1,8 +1,9 @@
 -- Finds the files that `moonkeeper test` runs, without running any of them.
 --
--- A file below a directory is a scenario if it is named *_test.lua, or if it requires moonkeeper.test,
--- directly or through other modules. A file that calls it() or describe() is a scenario too, because it may
--- reach moonkeeper.test through a module that cannot be found without running it.
+-- A file below a directory is a scenario if it is named *_test.lua, or if it requires
+-- moonkeeper.test, directly or through other modules. A file that calls it() or describe() is a
+-- scenario too, because it may reach moonkeeper.test through a module that cannot be found without
+-- running it.
 --
 -- However, a file that a scenario requires is only a helper, unless it is named *_test.lua.
 local cli = require "moonkeeper.cli"
@@ -15,8 +16,8 @@ local scenarios = {}
 
 local sources = {} -- { text, modules } by real path, because many scenarios share their helpers
 
--- Returns { text, modules } for a file, where `modules` are the names that it requires. All paths of one file
--- yield the same table, so the result identifies the file.
+-- Returns { text, modules } for a file, where `modules` are the names that it requires. All paths
+-- of one file yield the same table, so the result identifies the file.
 local function read_source(path)
   local real_path = cli.real_path(path) or path
   if not sources[real_path] then
@@ -50,7 +51,8 @@ local function find_module(templates, module)
   return nil
 end
 
--- Returns whether a file requires moonkeeper.test, directly or not, and the sources of all its modules.
+-- Returns whether a file requires moonkeeper.test, directly or not, and the sources of all its
+-- modules.
 local function follow_requires(path)
   local templates = list_templates(path)
   local queue = { read_source(path) }
@@ -81,16 +83,16 @@ local function has_test_name(path)
   return path:find "_test%.lua$" ~= nil
 end
 
--- Returns the paths that are scenarios. A helper can precede the scenario that requires it, so the helpers
--- are known only after the first loop, and a second one removes them.
+-- Returns the paths that are scenarios. A helper can precede the scenario that requires it, so the
+-- helpers are known only after the first loop, and a second one removes them.
 local function select_scenarios(paths)
   local candidates = {}
   local is_helper = {} -- by source
   for _, path in ipairs(paths) do
     local requires_test, modules = follow_requires(path)
     local uses_tests = requires_test or defines_tests(read_source(path).text)
-    -- A known helper does not mark its own modules as helpers. Otherwise, two files that require each other
-    -- would both be helpers, and neither would run.
+    -- A known helper does not mark its own modules as helpers. Otherwise, two files that require
+    -- each other would both be helpers, and neither would run.
     if has_test_name(path) or (uses_tests and not is_helper[read_source(path)]) then
       table.insert(candidates, path)
       for _, source in ipairs(modules) do
@@ -107,8 +109,8 @@ local function select_scenarios(paths)
   return selected
 end
 
---- Returns the scenarios below a directory in the order of their paths, and exits if there are none. Any
---- other argument is taken for a scenario.
+--- Returns the scenarios below a directory in the order of their paths, and exits if there are
+--- none. Any other argument is taken for a scenario.
 function scenarios.list(argument)
   local paths = cli.list_lua_files(argument, FOR_TESTS)
   if not paths then

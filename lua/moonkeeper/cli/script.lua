@@ -1,7 +1,8 @@
--- Helpers for the subcommands of a bundled script. The subcommands find its keys under the prefix that the
--- option --prefix selects, because a script can be deployed several times.
+-- Helpers for the subcommands of a bundled script. The subcommands find its keys under the prefix
+-- that the option --prefix selects, because a script can be deployed several times.
 
--- Returns the helpers for the script whose default prefix is given. `flags` are the flags of a subcommand.
+-- Returns the helpers for the script whose default prefix is given. `flags` are the flags of a
+-- subcommand.
 return function(default)
   local script = {}
 

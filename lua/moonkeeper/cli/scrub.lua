@@ -15,9 +15,9 @@ local function find_problem(status, code)
   end
 end
 
--- Returns the status once the node has completed `scrubs` scrubs and repaired any damage. Exits if the node
--- reports that the repair has failed or the disk has stalled, so the wait needs no timeout. `previous` is an
--- earlier status, against which a restart is detected.
+-- Returns the status once the node has completed `scrubs` scrubs and repaired any damage. Exits if
+-- the node reports that the repair has failed or the disk has stalled, so the wait needs no
+-- timeout. `previous` is an earlier status, against which a restart is detected.
 local function await_result(scrubs, previous)
   while true do
     local status = fetch_status()
@@ -25,8 +25,8 @@ local function await_result(scrubs, previous)
       cli.fail("canceled", status.id .. " restarted during the scrub", "Run the command again")
     end
     local damage = find_problem(status, "storage_damaged")
-    -- Damage is only a warning until its repair is overdue or it keeps recurring. Even then, a snapshot that
-    -- is being saved may complete the repair.
+    -- Damage is only a warning until its repair is overdue or it keeps recurring. Even then, a
+    -- snapshot that is being saved may complete the repair.
     local has_repair_failed = damage and damage.severity ~= "warning" and not status.snapshot.saving
     if has_repair_failed then
       cli.fail("corrupt", ("%s. %s"):format(damage.cause, damage.remedy))
@@ -48,9 +48,11 @@ local function run()
     cli.usage_error "scrub requires a single node: use --endpoints HOST:PORT"
   end
   local before = fetch_status()
-  -- A node whose scripts do not answer must still verify its log, so `err` is reported only after that.
+  -- A node whose scripts do not answer must still verify its log, so `err` is reported only after
+  -- that.
   local app_files, err = cli.request("app_scrub", cli.timeout_ms())
-  local target_scrubs = cli.call "scrub" -- the value of status.disk.scrubs once this scrub has finished
+  -- the value of status.disk.scrubs once this scrub has finished
+  local target_scrubs = cli.call "scrub"
   local after = await_result(target_scrubs, before)
   if err then
     cli.fail(

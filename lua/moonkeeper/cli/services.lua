@@ -1,11 +1,12 @@
 -- moonkeeper services: a view of the singletons of the bundled script `service`, and the orders for
 -- maintenance (service.orders).
 --
--- `unmanage` and `manage` write an order, and then wait for a goal: the state that the service must reach.
--- `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of every member.
+-- `unmanage` and `manage` write an order, and then wait for a goal: the state that the service must
+-- reach. `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of
+-- every member.
 --
--- The pin (service.Pin) is the record that keeps an unmanaged service on its host. That host writes it in
--- response to `unmanage`, and confirms `manage` by deleting it.
+-- The pin (service.Pin) is the record that keeps an unmanaged service on its host. That host writes
+-- it in response to `unmanage`, and confirms `manage` by deleting it.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local View = require "moonkeeper.cli.singleton_view"
@@ -29,9 +30,9 @@ local function is_candidate(cluster, name, node)
   return entry and entry.states[node] ~= nil
 end
 
--- Writes the order to manage a service. If the service has a pin, waits until its host has confirmed the
--- order, and exits if it does not. `is_forced` skips that wait for a silent host. A host that answers is
--- never bypassed, because it may still be stopping the service.
+-- Writes the order to manage a service. If the service has a pin, waits until its host has
+-- confirmed the order, and exits if it does not. `is_forced` skips that wait for a silent host. A
+-- host that answers is never bypassed, because it may still be stopping the service.
 local function manage(name, pin, cluster, is_forced)
   local action = "resumed managing the service " .. name
   local function is_confirmed()
@@ -70,8 +71,8 @@ local function manage(name, pin, cluster, is_forced)
   )
 end
 
--- Writes the order to unmanage a service. The order names the token of the holder for which it is meant.
--- Exits unless the service is up or already unmanaged.
+-- Writes the order to unmanage a service. The order names the token of the holder for which it is
+-- meant. Exits unless the service is up or already unmanaged.
 local function unmanage(service, is_unmanaged)
   local name = service.name
   local is_up = service.state == "running" or service.state == "starting"
@@ -89,16 +90,18 @@ local function unmanage(service, is_unmanaged)
   })
 end
 
--- Returns a singleton_view.Goal. Its two tokens differ, because the status of a node that is just starting
--- can be incomplete in two ways:
+-- Returns a singleton_view.Goal. Its two tokens differ, because the status of a node that is just
+-- starting can be incomplete in two ways:
 --
--- - The node may report the failure of an earlier holder only later. Failures therefore count only from the
---   current holder's token or, without a holder, from the current log index. Tokens are log indexes.
--- - The node may have claimed the service already without showing it. Any holder after the latest known
---   failure therefore counts as a success.
+-- - The node may report the failure of an earlier holder only later. Failures therefore count only
+--   from the current holder's token or, without a holder, from the current log index. Tokens are
+--   log indexes.
+-- - The node may have claimed the service already without showing it. Any holder after the latest
+--   known failure therefore counts as a success.
 --
--- For example, the holder with token 40 has failed, there is no holder now, and the log is at 90. A holder
--- from 41 on then satisfies the goal (holder_token), and a failure from 90 on fails it (token).
+-- For example, the holder with token 40 has failed, there is no holder now, and the log is at 90. A
+-- holder from 41 on then satisfies the goal (holder_token), and a failure from 90 on fails it
+-- (token).
 local function new_goal(state, service, cluster)
   local holder_token = 0
   if service.failure then
@@ -128,7 +131,8 @@ local function run_order(verb, name, flags)
       "Deploy the service again with the same parts: " .. tostring(pin.parts)
     )
   elseif not service and verb == "manage" and ordered_state then
-    -- The service has been removed, but its order remains. Withdrawing it leaves nothing to wait for.
+    -- The service has been removed, but its order remains. Withdrawing it leaves nothing to wait
+    -- for.
     local NO_PIN <const> = nil
     local HAS_CHANGED <const> = true
     manage(name, NO_PIN, cluster)

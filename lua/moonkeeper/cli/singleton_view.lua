@@ -1,12 +1,14 @@
--- Lists, stops, starts and restarts singletons for `moonkeeper singletons`, `workers` and `services`. A view
--- shows the singletons under a prefix by the rest of their names. It writes the records of singleton.orders,
--- and follows their effect in the status of the nodes.
+-- Lists, stops, starts and restarts singletons for `moonkeeper singletons`, `workers` and
+-- `services`. A view shows the singletons under a prefix by the rest of their names. It writes the
+-- records of singleton.orders, and follows their effect in the status of the nodes.
 --
--- An entry is what all nodes together report about a singleton. An item is an entry as a view shows it. An
--- order is a control record that stops, starts or restarts a singleton, and its goal is the state for which
--- the command then waits. A pin is the record that keeps an unmanaged service on its host.
+-- An entry is what all nodes together report about a singleton. An item is an entry as a view shows
+-- it. An order is a control record that stops, starts or restarts a singleton, and its goal is the
+-- state for which the command then waits. A pin is the record that keeps an unmanaged service on
+-- its host.
 --
--- A candidate is a node whose app defines the singleton. For unmanaged services, see service.maintenance.
+-- A candidate is a node whose app defines the singleton. For unmanaged services, see
+-- service.maintenance.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -76,7 +78,8 @@ local function merge_report(entry, id, singleton, is_cut_off)
   if failure and failure.token > known_failure_token then
     entry.failure = { node = id, token = failure.token, reason = failure.reason }
   end
-  -- A node reports a singleton once for each of its apps that defines it, and only one of them can run it.
+  -- A node reports a singleton once for each of its apps that defines it, and only one of them can
+  -- run it.
   if entry.states[id] ~= "running" then
     entry.states[id] = singleton.state
   end
@@ -126,7 +129,7 @@ function View:full_name(flags, name)
   return self.script and self.script.key(flags, name) or name
 end
 
--- ---- listing -------------------------------------------------------------------------------------
+-- ---- listing ------------------------------------------------------------------------------------
 
 -- Returns the state of an item:
 --
@@ -185,8 +188,8 @@ local function find_stops(orders)
   return stops
 end
 
---- Returns the singletons of the view, sorted by name. The control records are read locally, so that this
---- works without a quorum.
+--- Returns the singletons of the view, sorted by name. The control records are read locally, so
+--- that this works without a quorum.
 ---@return singleton_view.Item[]
 function View:collect(cluster, flags)
   local prefix = self:full_name(flags, "")
@@ -194,7 +197,8 @@ function View:collect(cluster, flags)
   local orders = control.list_applied(cluster, "singleton")
   local pins = orders and control.list_applied(cluster, "service-pin") or {}
   local stops = find_stops(orders or {})
-  -- An order to stop outlasts the removal of a singleton, and is listed so that it remains revocable.
+  -- An order to stop outlasts the removal of a singleton, and is listed so that it remains
+  -- revocable.
   for name in pairs(stops) do
     if not cli.find_named(entries, name) then
       table.insert(entries, { name = name, states = {} })
@@ -257,10 +261,10 @@ local function list(self, name, flags)
   end)
 end
 
--- ---- orders --------------------------------------------------------------------------------------
+-- ---- orders -------------------------------------------------------------------------------------
 
--- Returns true if the singleton has no holder. It reads the holder's key, because a node may have claimed the
--- singleton just before an order, and not show that in its status yet.
+-- Returns true if the singleton has no holder. It reads the holder's key, because a node may have
+-- claimed the singleton just before an order, and not show that in its status yet.
 local function is_vacant(name)
   return not cli.query("kv", "get", { key = ("lock/singleton/%s/holder"):format(name) }).value
 end
@@ -292,8 +296,8 @@ local function has_reached_goal(self, item, goal, flags)
   return true
 end
 
--- Adds the items that have reached their goal or have failed to `outcomes`. Returns true if the work of an
--- awaited item is starting or stopping.
+-- Adds the items that have reached their goal or have failed to `outcomes`. Returns true if the
+-- work of an awaited item is starting or stopping.
 ---@param self singleton_view.View
 local function collect_outcomes(self, flags, goals, outcomes)
   local cluster = survey.try_collect()
@@ -327,8 +331,8 @@ local function list_pending(goals, outcomes)
   return pending
 end
 
---- Waits until each named item has reached its goal or has an `error`, and returns the items by name. Exits
---- if the nodes do not react in time.
+--- Waits until each named item has reached its goal or has an `error`, and returns the items by
+--- name. Exits if the nodes do not react in time.
 ---@param goals table<string, singleton_view.Goal>
 function View:wait(verb, flags, goals)
   local outcomes = {}
@@ -403,8 +407,9 @@ function View:format_start(flags, name)
   return self.script and self.script.format_command(flags, command) or command
 end
 
--- Gives an order if it has any effect. Returns its goal, and whether anything changes. Starting a singleton
--- that has been removed only lifts its stop, so it has no goal, and `item` is updated to show the outcome.
+-- Gives an order if it has any effect. Returns its goal, and whether anything changes. Starting a
+-- singleton that has been removed only lifts its stop, so it has no goal, and `item` is updated to
+-- show the outcome.
 ---@param self singleton_view.View
 local function give_order(self, verb, item, flags)
   local key = self:full_name(flags, item.name) .. "/order"
@@ -435,7 +440,8 @@ local function give_order(self, verb, item, flags)
   return nil, true
 end
 
--- Carries out the verb "stop", "start" or "restart" for one singleton or, with --all, for the whole view.
+-- Carries out the verb "stop", "start" or "restart" for one singleton or, with --all, for the whole
+-- view.
 ---@param self singleton_view.View
 local function run_order(self, verb, name, flags)
   if (name == nil) == (flags.all == nil) then
@@ -453,8 +459,8 @@ local function run_order(self, verb, name, flags)
     survey.note_gaps(cluster)
   end
   for _, item in ipairs(items) do
-    -- A refusal protects the decision of another operator. It is an error for a named singleton, whereas
-    -- --all skips the item.
+    -- A refusal protects the decision of another operator. It is an error for a named singleton,
+    -- whereas --all skips the item.
     local refusal, remedy = find_refusal(self, verb, item, flags)
     if refusal and name then
       cli.fail(
@@ -495,7 +501,8 @@ local ORDERS = {
   },
 }
 
---- Appends the subcommands stop, start and restart to a command. `flag` is an optional flag for them.
+--- Appends the subcommands stop, start and restart to a command. `flag` is an optional flag for
+--- them.
 function View:add_orders(command, flag)
   for _, order in ipairs(ORDERS) do
     table.insert(command, {

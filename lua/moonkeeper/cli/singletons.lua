@@ -1,8 +1,9 @@
 -- moonkeeper singletons: lists singletons, moves them between nodes, and stops and starts them.
 --
--- A move is a control record that names the token of the current holder, which then hands the singleton over.
--- The command succeeds only when the work of the next holder has stayed up. An entry is a
--- singleton_view.Entry, and singleton.candidate.state lists the states of its candidates.
+-- A move is a control record that names the token of the current holder, which then hands the
+-- singleton over. The command succeeds only when the work of the next holder has stayed up. An
+-- entry is a singleton_view.Entry, and singleton.candidate.state lists the states of its
+-- candidates.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -11,10 +12,12 @@ local survey = require "moonkeeper.cli.survey"
 local View = require "moonkeeper.cli.singleton_view"
 
 local POLL_MS = 100
-local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
+-- time for the holder to start the handover, and for the next holder to appear
+local ACCEPT_MS = 10000
 local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkeeper undrain`
 local READY_MS = 5000 -- time for a restarted node to start its apps and pass their checks
-local BALANCED_DIFFERENCE = 1 -- A move between nodes whose loads differ by this much would only swap them.
+-- A move between nodes whose loads differ by this much would only swap them.
+local BALANCED_DIFFERENCE = 1
 local RESTART_TIMEOUT <const> = true
 local CAN_TAKE = { standby = true, failing = true } -- states in which a candidate can be a target
 local IS_CHANGING = { starting = true, stopping = true }
@@ -26,7 +29,7 @@ local singletons = {
   about = "Manage the singletons of all apps, including workers, services and virtual IP addresses.",
 }
 
--- ---- listing -------------------------------------------------------------------------------------
+-- ---- listing ------------------------------------------------------------------------------------
 
 -- The holder's key remains until its lease expires, which can be long after the work has stopped.
 local function format_holder(entry)
@@ -74,10 +77,10 @@ local function list()
   singletons.print_list(View.merge(cluster.statuses))
 end
 
--- ---- moving --------------------------------------------------------------------------------------
+-- ---- moving -------------------------------------------------------------------------------------
 
--- Returns the entry of a singleton, or nil and a suggestion. Suggestions compare the last parts of the names,
--- because the names of different workers have much in common.
+-- Returns the entry of a singleton, or nil and a suggestion. Suggestions compare the last parts of
+-- the names, because the names of different workers have much in common.
 local function find(cluster, name)
   local known = {}
   local full_names = {}
@@ -100,7 +103,8 @@ local function refuse(name, format, ...)
   )
 end
 
--- Exits unless the singleton is up, and the target can take it. Without a target, any candidate will do.
+-- Exits unless the singleton is up, and the target can take it. Without a target, any candidate
+-- will do.
 local function check_movable(entry, target)
   local current = entry.states[entry.holder]
   if current ~= "running" and current ~= "starting" then
@@ -120,7 +124,8 @@ local function check_movable(entry, target)
   refuse(entry.name, "no other node is ready to take it")
 end
 
--- Returns true if the holder is newer than in the entry `old`, and is starting, running or stopping the work.
+-- Returns true if the holder is newer than in the entry `old`, and is starting, running or stopping
+-- the work.
 local function has_new_holder(entry, old)
   if (entry.token or 0) <= old.token then
     return false
@@ -129,8 +134,8 @@ local function has_new_holder(entry, old)
   return state == "running" or IS_CHANGING[state]
 end
 
--- Exits if the current entry shows that a move has failed. `successor` is the entry of the next holder, once
--- it has appeared. wait_for_move() describes the other parameters.
+-- Exits if the current entry shows that a move has failed. `successor` is the entry of the next
+-- holder, once it has appeared. wait_for_move() describes the other parameters.
 local function check_move(entry, old, version, successor)
   if version and entry.stop_failure and entry.stop_failure.version >= version then
     cli.fail(
@@ -148,9 +153,10 @@ local function check_move(entry, old, version, successor)
   end
 end
 
--- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or does not
--- appear. The time limit does not apply while work is stopping or starting. `old` is the entry before the
--- move, and `version` is the version of the request's control record, if there is one.
+-- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or
+-- does not appear. The time limit does not apply while work is stopping or starting. `old` is the
+-- entry before the move, and `version` is the version of the request's control record, if there is
+-- one.
 local function wait_for_move(old, version)
   local has_noted_stop = false
   local successor -- the entry of the next holder, once it has appeared
@@ -184,7 +190,8 @@ local function wait_for_move(old, version)
   return moved
 end
 
--- Returns true if the target, or else any candidate, reports "draining" although no drain is in effect.
+-- Returns true if the target, or else any candidate, reports "draining" although no drain is in
+-- effect.
 local function reports_ended_drain(entry, target)
   local ids = target and { target } or names.sorted_keys(entry.states)
   for _, id in ipairs(ids) do
@@ -195,8 +202,8 @@ local function reports_ended_drain(entry, target)
   return false
 end
 
--- Returns the entry once the target, or else each candidate, has noticed that it was undrained. The wait is
--- limited, because a node that shuts down has the same state.
+-- Returns the entry once the target, or else each candidate, has noticed that it was undrained. The
+-- wait is limited, because a node that shuts down has the same state.
 local function wait_for_undrain(entry, target)
   control.wait(UNDRAIN_MS, POLL_MS, function()
     if not reports_ended_drain(entry, target) then
@@ -228,8 +235,8 @@ local function require_holder(entry, target)
   return entry
 end
 
--- Orders a move to `target`, or to any other node if that is nil, and waits for it. Returns the entry of the
--- next holder. Exits on failure.
+-- Orders a move to `target`, or to any other node if that is nil, and waits for it. Returns the
+-- entry of the next holder. Exits on failure.
 local function request_move(entry, target)
   check_movable(entry, target)
   local version = control.set("singleton", entry.name, {
@@ -252,8 +259,8 @@ local function move(args)
   if changed then
     entry = request_move(entry, target)
   elseif not entry.has_stayed_up then
-    -- The target already holds the singleton, but may still be starting it. With a lower token, the wait
-    -- treats the current holder as the next one.
+    -- The target already holds the singleton, but may still be starting it. With a lower token, the
+    -- wait treats the current holder as the next one.
     local predecessor = { name = name, holder = target, token = entry.token - 1 }
     entry = require_holder(wait_for_move(predecessor), target)
   end
@@ -261,7 +268,7 @@ local function move(args)
   cli.confirm(entry, "%s is running on %s", name, entry.holder)
 end
 
--- ---- rebalancing ---------------------------------------------------------------------------------
+-- ---- rebalancing --------------------------------------------------------------------------------
 
 -- Returns the number of singletons by holder.
 local function count_loads(entries)
@@ -274,10 +281,11 @@ local function count_loads(entries)
   return loads
 end
 
--- Returns the move { entry, target, difference } between the nodes that differ most in their numbers of
--- singletons, or nil if none would reduce a difference. accepts(state) selects the targets by their state as
--- candidates, which is nil on a node that does not report the singleton. The singletons in the set `is_moved`
--- are not moved again, so the command ends even if work keeps changing.
+-- Returns the move { entry, target, difference } between the nodes that differ most in their
+-- numbers of singletons, or nil if none would reduce a difference. accepts(state) selects the
+-- targets by their state as candidates, which is nil on a node that does not report the singleton.
+-- The singletons in the set `is_moved` are not moved again, so the command ends even if work keeps
+-- changing.
 local function find_best_move(statuses, is_moved, accepts)
   local entries = View.merge(statuses)
   local loads = count_loads(entries)
@@ -299,8 +307,9 @@ local function find_best_move(statuses, is_moved, accepts)
   return best
 end
 
--- Returns the best move to a standby, or nil. If there is a better move whose target is not a standby yet,
--- it waits up to wait_ms for that target. If the wait is unsuccessful, the better move is the second result.
+-- Returns the best move to a standby, or nil. If there is a better move whose target is not a
+-- standby yet, it waits up to wait_ms for that target. If the wait is unsuccessful, the better move
+-- is the second result.
 local function choose_move(is_moved, wait_ms)
   -- `possible` considers the nodes that are ready now, and `ideal` also nodes that may become
   -- ready, such as a node that has just restarted. The wait ends when both moves are equally good.
@@ -354,7 +363,7 @@ local function rebalance()
   cli.confirm({ moves = moves, changed = #moves > 0 }, "singletons moved: %d", #moves)
 end
 
--- ---- resetting -----------------------------------------------------------------------------------
+-- ---- resetting ----------------------------------------------------------------------------------
 
 local function reset(args, flags)
   if (args[1] == nil) == (flags.all == nil) then

@@ -16,8 +16,8 @@ end
 local actions = {}
 
 function actions.save()
-  -- The status only tells whether the snapshot is new. A user with just the permission "backup" may not read
-  -- it, so an error is ignored.
+  -- The status only tells whether the snapshot is new. A user with just the permission "backup" may
+  -- not read it, so an error is ignored.
   local status = cli.request "status"
   local snapshot = cli.decode(cli.call("snapshot", cli.timeout_ms()))
   snapshot.changed = not status or status.snapshot.index ~= snapshot.index

@@ -1,7 +1,7 @@
--- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
--- the leader. The sections that follow show the cluster's work, the states that operators have set, and the
--- health problems. Nothing here needs a quorum. `cluster` is a survey.Cluster, and `kinds` lists the cron
--- jobs and task kinds (Queue.summarize).
+-- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come
+-- from the leader. The sections that follow show the cluster's work, the states that operators have
+-- set, and the health problems. Nothing here needs a quorum. `cluster` is a survey.Cluster, and
+-- `kinds` lists the cron jobs and task kinds (Queue.summarize).
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local operator_states = require "moonkeeper.cli.status.operator_states"
@@ -21,7 +21,7 @@ local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
 local NONE = { "-", "dim" }
 
--- ---- collection ----------------------------------------------------------------------------------
+-- ---- collection ---------------------------------------------------------------------------------
 
 local function has_problem(cluster, matches)
   for _, status in ipairs(cluster.statuses) do
@@ -46,9 +46,9 @@ local function costs_redundancy(problem)
   return problem.impact == "redundancy"
 end
 
--- Returns a survey.Cluster. Members learn the result of an election, catch up and start their apps at
--- different times. If there is a leader and all members reply, such problems are about to end, so the survey
--- is repeated for a short time until they have.
+-- Returns a survey.Cluster. Members learn the result of an election, catch up and start their apps
+-- at different times. If there is a leader and all members reply, such problems are about to end,
+-- so the survey is repeated for a short time until they have.
 local function collect_settled()
   local cluster = survey.collect_settled()
   for _ = 1, SETTLE_ATTEMPTS do
@@ -76,7 +76,7 @@ local function find_peer(status, id)
   end
 end
 
--- ---- output formats ------------------------------------------------------------------------------
+-- ---- output formats -----------------------------------------------------------------------------
 
 local function format_duration(ms)
   local seconds = ms // 1000
@@ -173,8 +173,8 @@ local function is_unattended(kind, is_reachable)
   return true
 end
 
--- Warns once about each queue whose waiting work no reachable node executes. The other problems of a queue
--- are reported by its app, but the app cannot report its own absence.
+-- Warns once about each queue whose waiting work no reachable node executes. The other problems of
+-- a queue are reported by its app, but the app cannot report its own absence.
 local function print_unattended_queues(cluster, kinds)
   local is_reachable = {}
   local reported_queue -- The kinds of a queue are adjacent.
@@ -207,7 +207,8 @@ local function fetch_leader_hooks(cluster)
   return {}
 end
 
--- Lists the while_leader hooks of the leader, such as the cron scheduler, unless they were turned off.
+-- Lists the while_leader hooks of the leader, such as the cron scheduler, unless they were turned
+-- off.
 local function list_leader_work(cluster)
   local list = mk.array {}
   for _, hook in ipairs(fetch_leader_hooks(cluster)) do

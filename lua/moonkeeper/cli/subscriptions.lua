@@ -31,7 +31,8 @@ end
 local function delete(args)
   local name = args[1]
   local changed = false
-  -- One command discards only a part of a large backlog. The last one deletes the subscription itself.
+  -- One command discards only a part of a large backlog. The last one deletes the subscription
+  -- itself.
   repeat
     local reply =
       cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))

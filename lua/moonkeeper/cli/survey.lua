@@ -1,4 +1,5 @@
--- Collects the status of every member. This needs no quorum, and an unreachable member is not an error.
+-- Collects the status of every member. This needs no quorum, and an unreachable member is not an
+-- error.
 --
 -- Such an answer can have gaps. A command must not present it as complete, so this module also
 -- explains on stderr what could not be asked.
@@ -34,8 +35,9 @@ local IS_BEHIND = {
 
 local survey = {}
 
--- Returns a survey.Node's reply to a method such as "status", or nil if it is unreachable. A local client
--- sends the request through the local node, because no other node can authenticate that client.
+-- Returns a survey.Node's reply to a method such as "status", or nil if it is unreachable. A local
+-- client sends the request through the local node, because no other node can authenticate that
+-- client.
 function survey.ask(node, method)
   local timeout_ms = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS)
   local endpoint = cli.local_socket() or node.endpoint
@@ -48,8 +50,8 @@ function survey.ask(node, method)
   return cli.request_node(node.client, timeout_ms, method)
 end
 
--- Returns the survey.Node for a member. Behind a tunnel or a single published port, the members' client
--- addresses lead nowhere, or to the wrong node. The contacted node then relays the requests.
+-- Returns the survey.Node for a member. Behind a tunnel or a single published port, the members'
+-- client addresses lead nowhere, or to the wrong node. The contacted node then relays the requests.
 local function fetch_node(member, contacted)
   local node = { id = member.id, client = member.client, voter = member.voter }
   if member.id == contacted.id then
@@ -61,7 +63,8 @@ local function fetch_node(member, contacted)
   node.err = err
   if status and status.id == node.id and status.cluster == contacted.cluster then
     node.status = status
-  elseif not cli.local_socket() then -- With the local socket, the first request was already relayed.
+  elseif not cli.local_socket() then
+    -- With the local socket, the first request was already relayed.
     node.endpoint = cli.last_endpoint()
     node.status = survey.ask(node, "status")
     node.is_relayed = node.status ~= nil
@@ -108,7 +111,8 @@ function survey.try_collect()
   if err then
     return nil, err
   end
-  cli.trust_members(contacted) -- The client's token may lack the keys of members that have joined since.
+  -- The client's token may lack the keys of members that have joined since.
+  cli.trust_members(contacted)
   local nodes = {}
   for i, member in ipairs(contacted.members) do
     nodes[i] = fetch_node(member, contacted)
@@ -280,8 +284,8 @@ end
 local next_search_ms -- nil until the first call of note_lagging_nodes()
 local has_noted = {} -- by node ID
 
---- To be called repeatedly while a command waits for the nodes. If the wait lasts, names each node that
---- cannot follow commands, once.
+--- To be called repeatedly while a command waits for the nodes. If the wait lasts, names each node
+--- that cannot follow commands, once.
 function survey.note_lagging_nodes()
   next_search_ms = next_search_ms or cli.now_ms() + LAGGING_MS
   if cli.now_ms() < next_search_ms then

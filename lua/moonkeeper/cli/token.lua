@@ -14,7 +14,8 @@ local function join_field(members, field)
   return table.concat(values, ",")
 end
 
--- Returns the comma-separated client addresses and key hashes of the members. An empty list yields nil.
+-- Returns the comma-separated client addresses and key hashes of the members. An empty list yields
+-- nil.
 function token.nodes(members)
   return join_field(members, "client"), join_field(members, "key")
 end

@@ -4,8 +4,8 @@ local survey = require "moonkeeper.cli.survey"
 
 local function run(args)
   local timeout_ms = cli.timeout_ms()
-  -- The status only tells whether the leader changes. It requires the permission "observe", which a transfer
-  -- does not, so an error is ignored.
+  -- The status only tells whether the leader changes. It requires the permission "observe", which a
+  -- transfer does not, so an error is ignored.
   local status = cli.request "status"
   local former = status and status.leader
   if status and survey.lacks_leader(status) then

@@ -1,5 +1,5 @@
--- moonkeeper users: manages users and permissions. They are stored in the mk.users state machine, which
--- the first `users add` installs.
+-- moonkeeper users: manages users and permissions. They are stored in the mk.users state machine,
+-- which the first `users add` installs.
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local names = require "moonkeeper.util.names"
@@ -49,7 +49,8 @@ local function fetch_users()
   return cli.check(user_list.fetch())
 end
 
--- Returns a user's permissions in sorted order and without duplicates, so that two lists can be compared.
+-- Returns a user's permissions in sorted order and without duplicates, so that two lists can be
+-- compared.
 local function list_permissions(user)
   local set = {}
   for _, permission in ipairs(user.permissions) do
@@ -62,8 +63,9 @@ local function are_equal(permissions, others)
   return cli.to_json(permissions) == cli.to_json(others)
 end
 
--- Ends `users add` for a user that already exists, and fails unless it has the wanted permissions. Its token
--- is not stored, and stdout is usually redirected to a token file, so the message goes to stderr.
+-- Ends `users add` for a user that already exists, and fails unless it has the wanted permissions.
+-- Its token is not stored, and stdout is usually redirected to a token file, so the message goes to
+-- stderr.
 local function confirm_existing(wanted)
   local granted =
     list_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
@@ -88,8 +90,8 @@ local function confirm_existing(wanted)
   )
 end
 
--- Returns why a permission would allow nothing to a user who has all of `permissions`, or nil. In the
--- permission "write deploy/", the word is "write" and the scope is "deploy/".
+-- Returns why a permission would allow nothing to a user who has all of `permissions`, or nil. In
+-- the permission "write deploy/", the word is "write" and the scope is "deploy/".
 local function explain_useless_grant(word, scope, permissions)
   if word == "write" or word == "lock" then
     local prefix = word == "lock" and "lock/" .. scope .. "/" or scope
@@ -247,7 +249,8 @@ end
 
 local function remove(args)
   local name = args[1]
-  -- These reads come first, because administrators who remove themselves could not make them afterward.
+  -- These reads come first, because administrators who remove themselves could not make them
+  -- afterward.
   -- They only serve the note about invitations, so a failure must not prevent the revocation.
   local user = cli.find_named(user_list.fetch() or {}, name)
   local members = user and can_invite(user) and cli.request "members"
@@ -263,8 +266,8 @@ local function remove(args)
   end
 end
 
--- Prints the caller's token with the current nodes. A local administrator has no token, and gets a command
--- with which a user can reach those nodes and refresh a token.
+-- Prints the caller's token with the current nodes. A local administrator has no token, and gets a
+-- command with which a user can reach those nodes and refresh a token.
 local function refresh()
   local members = survey.call_local "members"
   local secret = cli.own_secret()

@@ -1,5 +1,5 @@
--- moonkeeper witness: declares the voters that run no work. The app manager of such a node follows the
--- record.
+-- moonkeeper witness: declares the voters that run no work. The app manager of such a node follows
+-- the record.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 

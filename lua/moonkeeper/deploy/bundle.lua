@@ -1,6 +1,7 @@
 -- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is
--- { api, path, files, config }. `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the
--- main script or "bundled:NAME". On failure, all functions raise an error whose value is a string.
+-- { api, path, files, config }. `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the
+-- key of the main script or "bundled:NAME". On failure, all functions raise an error whose value is
+-- a string.
 local dependencies = require "moonkeeper.deploy.dependencies"
 local outdated = require "moonkeeper.deploy.outdated"
 
@@ -27,7 +28,8 @@ local function read(fs, path)
   return text
 end
 
--- Returns the file name of the script, and the texts of the script and its dependencies by relative path.
+-- Returns the file name of the script, and the texts of the script and its dependencies by relative
+-- path.
 local function collect_script(fs, script)
   local directory, main = script:match "^(.-)([^/]*)$"
   return main, dependencies.collect(fs, directory, main, read(fs, script))
@@ -71,7 +73,8 @@ local function collect_directory(fs, directory, paths, name)
   return main, files
 end
 
---- Reads an app from one of three sources: a script and its dependencies, a directory, or "bundled:NAME".
+--- Reads an app from one of three sources: a script and its dependencies, a directory, or
+--- "bundled:NAME".
 ---@param fs bundle.FileSystem
 function bundle.collect(fs, name, origin, config)
   if origin:find "^bundled:" then

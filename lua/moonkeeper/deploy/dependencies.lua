@@ -1,7 +1,8 @@
--- Finds the files that an app's source refers to in string literals. Paths are relative to the main script.
+-- Finds the files that an app's source refers to in string literals. Paths are relative to the main
+-- script.
 --
--- The source is not run, so a module whose name is computed is not found. A template is an element of
--- package.path, such as "?/init.lua".
+-- The source is not run, so a module whose name is computed is not found. A template is an element
+-- of package.path, such as "?/init.lua".
 local compat = require "moonkeeper.runtime.compat"
 local names = require "moonkeeper.util.names"
 local read_token = require "moonkeeper.runtime.lint.lexer"
@@ -99,8 +100,8 @@ function dependencies.collect(fs, directory, main, main_text)
   return collection.files
 end
 
--- Returns { module, at } for each call of require with a literal name, and the set of the strings within
--- calls of pcall and xpcall. `at` is a position in the text, which must compile.
+-- Returns { module, at } for each call of require with a literal name, and the set of the strings
+-- within calls of pcall and xpcall. `at` is a position in the text, which must compile.
 local function find_requires(text)
   local calls = {}
   local probed = {}
@@ -142,8 +143,8 @@ local function find_requires(text)
   return calls, probed
 end
 
---- Returns the literal names of the modules that a source requires outside of pcall. If the source does not
---- compile, comments and strings count too.
+--- Returns the literal names of the modules that a source requires outside of pcall. If the source
+--- does not compile, comments and strings count too.
 function dependencies.list_required(text)
   local modules = {}
   text = text:gsub("^#", "--") -- A script may begin with #!.
@@ -159,8 +160,8 @@ function dependencies.list_required(text)
   return modules
 end
 
--- Returns true if the node provides the module, possibly as its substitute for a well-known library. `source`
--- is the text of the app's own module of that name, if it has one.
+-- Returns true if the node provides the module, possibly as its substitute for a well-known
+-- library. `source` is the text of the app's own module of that name, if it has one.
 local function is_built_in(module, source)
   return module:match "^[^.]*" == "moonkeeper"
     or names.is_one_of(module, STANDARD_MODULES)
@@ -182,8 +183,9 @@ local function find_line(text, position)
   return newlines + 1
 end
 
---- Returns { module, path, line } for each module that the app's own files require, directly or through
---- libraries, but that is absent. Ignores a module for which the same file probes with pcall.
+--- Returns { module, path, line } for each module that the app's own files require, directly or
+--- through libraries, but that is absent. Ignores a module for which the same file probes with
+--- pcall.
 ---@param prefix string The prefix of all keys in `files`.
 function dependencies.list_missing(files, prefix)
   local templates = dependencies.new_templates()
@@ -191,7 +193,8 @@ function dependencies.list_missing(files, prefix)
   for _, path in ipairs(names.sorted_keys(files)) do
     dependencies.add_templates(templates, files[path])
     local is_library = path:find("^lua_modules/", #prefix + 1)
-    local is_scenario = path:find "_test%.lua$" -- No node loads it, so its modules need not be present.
+    -- No node loads it, so its modules need not be present.
+    local is_scenario = path:find "_test%.lua$"
     if not is_library and not is_scenario then
       table.insert(queue, path)
     end

@@ -1,6 +1,7 @@
--- Apps from release 0.4, under whose Lua API the same source has another meaning. Bundles and the saved
--- copies of local apps record their API in the field `api`, which that release did not write. Without it,
--- only a bundled script with valid settings runs. Any other version waits for a new deployment.
+-- Apps from release 0.4, under whose Lua API the same source has another meaning. Bundles and the
+-- saved copies of local apps record their API in the field `api`, which that release did not write.
+-- Without it, only a bundled script with valid settings runs. Any other version waits for a new
+-- deployment.
 local load_problem = require "moonkeeper.deploy.load_problem"
 
 local REMEDY = "Adapt its %s (moonkeeper apps show %s) to the release notes, "
@@ -18,7 +19,8 @@ function outdated.has_settings(stored, failure)
   return not stored.api and failure:find "^config: " ~= nil
 end
 
---- Returns the cause and the remedy of the health problem, given a version record and why it cannot run.
+--- Returns the cause and the remedy of the health problem, given a version record and why it cannot
+--- run.
 function outdated.describe(name, version, failure)
   local cause = load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure)
   if failure == outdated.REASON then

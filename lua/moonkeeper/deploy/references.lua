@@ -1,15 +1,16 @@
 -- References in the configuration of a deployed app. Each node replaces { from_file = PATH } and
 -- { from_env = NAME } with a local value, so the value is never written to the Raft log.
 --
--- A missing file or variable without a default is an error, with one exception. A *restricted job* is a table
--- of settings that `nodes`, `labels` or `label` limits to some nodes, so the other nodes need not have the
--- secrets in its `argv`, `env` or `cwd`. Such a value becomes an empty string. config[names.MISSING_SETTING]
--- then lists { keys, message }, where `keys` leads to the job. When the app validates its settings, mk.config
--- rejects that entry unless the job's schema has the setting `missing_secret`.
+-- A missing file or variable without a default is an error, with one exception. A *restricted job*
+-- is a table of settings that `nodes`, `labels` or `label` limits to some nodes, so the other nodes
+-- need not have the secrets in its `argv`, `env` or `cwd`. Such a value becomes an empty string.
+-- config[names.MISSING_SETTING] then lists { keys, message }, where `keys` leads to the job. When
+-- the app validates its settings, mk.config rejects that entry unless the job's schema has the
+-- setting `missing_secret`.
 --
--- The source of a reference is a text such as "file /etc/token". Its place in the configuration is given as a
--- path, such as "config.jobs.backup", or as a list of keys. The resolved strings count as secrets, and are
--- remembered so that they can be concealed in replies.
+-- The source of a reference is a text such as "file /etc/token". Its place in the configuration is
+-- given as a path, such as "config.jobs.backup", or as a list of keys. The resolved strings count
+-- as secrets, and are remembered so that they can be concealed in replies.
 local names = require "moonkeeper.util.names"
 
 local FIELDS = {
@@ -33,9 +34,10 @@ local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 local references = {}
 
 local sources_by_app = {} -- the source of each string that this node has resolved
-local latest_texts = {} -- by app name, the text of each source at the last resolution, or false if missing
+-- by app name, the text of each source at the last resolution, or false if missing
+local latest_texts = {}
 
--- ---- finding and reading references --------------------------------------------------------------
+-- ---- finding and reading references -------------------------------------------------------------
 
 local function raise(path, format, ...)
   error(("%s: " .. format):format(path, ...), 0)
@@ -61,8 +63,8 @@ local function is_reference(value)
   return value.from_file ~= nil or value.from_env ~= nil
 end
 
--- Replaces each reference below `parent`, in place, with the result of visit(reference, path, keys). The list
--- `keys` is reused, so visit() must copy it to keep it.
+-- Replaces each reference below `parent`, in place, with the result of visit(reference, path,
+-- keys). The list `keys` is reused, so visit() must copy it to keep it.
 local function replace_references(parent, parent_path, visit, keys)
   keys = keys or {}
   for key, value in pairs(parent) do
@@ -105,8 +107,8 @@ local function nil_if_empty(map)
   return map
 end
 
--- Returns the referenced text, or nil if the file or environment variable does not exist. The final newline
--- of a file is removed.
+-- Returns the referenced text, or nil if the file or environment variable does not exist. The final
+-- newline of a file is removed.
 local function read_text(reference, path, read_file)
   if reference.from_env then
     return os.getenv(reference.from_env)
@@ -126,9 +128,10 @@ local function convert(reference, path, text)
   return value
 end
 
--- ---- restricted jobs -----------------------------------------------------------------------------
+-- ---- restricted jobs ----------------------------------------------------------------------------
 
--- If the setting at `keys` belongs to the program of a restricted job, returns that job and its keys.
+-- If the setting at `keys` belongs to the program of a restricted job, returns that job and its
+-- keys.
 local function find_restricted_job(config, keys)
   local job = config
   for i, key in ipairs(keys) do
@@ -144,8 +147,9 @@ local function as_table(value)
   return type(value) == "table" and value or {}
 end
 
--- Returns true if the job may run on the node. The settings have not been validated yet, so they can have any
--- type. A node has the labels that the cluster gives it, and those in the app's setting `nodes`.
+-- Returns true if the job may run on the node. The settings have not been validated yet, so they
+-- can have any type. A node has the labels that the cluster gives it, and those in the app's
+-- setting `nodes`.
 local function may_run(job, config, node)
   local node_settings = as_table(config.nodes)
   local own = as_table(node_settings[node.id])
@@ -167,7 +171,7 @@ local function may_run(job, config, node)
   return not job.label or has(job.label)
 end
 
--- ---- for tools outside the cluster ---------------------------------------------------------------
+-- ---- for tools outside the cluster --------------------------------------------------------------
 
 ---@class references.Entry Tells mk.config, through names.RESOLVED_SETTING, that a setting was a reference.
 ---@field keys any[]
@@ -185,8 +189,8 @@ function references.list(config)
   return list
 end
 
---- Like resolve(), for a tool that runs outside the cluster. Returns a copy in which a reference that has
---- neither a value nor a default is a placeholder, which mk.config does not check.
+--- Like resolve(), for a tool that runs outside the cluster. Returns a copy in which a reference
+--- that has neither a value nor a default is a placeholder, which mk.config does not check.
 ---@param opts { read_file: function?, checks_defaults: boolean? } Without `read_file`, no file or variable
 --- is read. With `checks_defaults`, a default that replaces an unavailable value is validated.
 ---@return table config
@@ -221,7 +225,7 @@ function references.substitute(config, opts)
   return config, unchecked
 end
 
--- ---- resolution on a node ------------------------------------------------------------------------
+-- ---- resolution on a node -----------------------------------------------------------------------
 
 ---@class references.Resolution The state of one call of resolve(), beginning with its arguments.
 ---@field config table
@@ -279,8 +283,8 @@ local function check_missing(resolution, node)
   end
 end
 
---- Resolves all references in place. On failure, raises an error whose message never includes a resolved
---- value.
+--- Resolves all references in place. On failure, raises an error whose message never includes a
+--- resolved value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@param describe_node (fun(): { id: string, labels: string[]? })? If given, a missing value is an error for
 --- every job that may run on this node.
@@ -336,8 +340,8 @@ function references.find_changed(old_app, new_app)
   return changed
 end
 
---- Marks each reference whose source is in a result of find_changed(). A comparison with the previous
---- configuration then shows the setting as changed.
+--- Marks each reference whose source is in a result of find_changed(). A comparison with the
+--- previous configuration then shows the setting as changed.
 function references.mark_changed(config, changed)
   replace_references(config, "config", function(reference)
     reference.has_changed = changed[describe_source(reference)]
@@ -345,15 +349,15 @@ function references.mark_changed(config, changed)
   end)
 end
 
--- ---- concealing secrets --------------------------------------------------------------------------
+-- ---- concealing secrets -------------------------------------------------------------------------
 
 --- Returns the strings that came from references of the app, including those of earlier versions.
 function references.list_values(app)
   return names.sorted_keys(sources_by_app[app] or {})
 end
 
---- Replaces each string that came from a reference of the app with a placeholder such as "<file /etc/token>",
---- and returns the value. Tables are changed in place.
+--- Replaces each string that came from a reference of the app with a placeholder such as "<file
+--- /etc/token>", and returns the value. Tables are changed in place.
 function references.conceal(app, value)
   local source = sources_by_app[app] and sources_by_app[app][value]
   if source then

@@ -1,6 +1,6 @@
--- Carries the large arguments of a task as one MessagePack string, `packed_args`. Requests and state machine
--- commands are limited by their number of values, so the shape of the arguments would otherwise decide
--- whether they are accepted. The command line passes its own functions as `codec`.
+-- Carries the large arguments of a task as one MessagePack string, `packed_args`. Requests and
+-- state machine commands are limited by their number of values, so the shape of the arguments would
+-- otherwise decide whether they are accepted. The command line passes its own functions as `codec`.
 local PLAIN_BYTES_MAX = 1024 -- Smaller arguments are cheap in any shape.
 local PACKED_BYTES_MAX = 300 * 1024 -- holds any 128 KiB of JSON, and bounds the memory for decoding
 local NO_INDENT <const> = 0
@@ -43,8 +43,8 @@ return function(codec)
     if is_deeper(task.args, LEVELS_MAX) then
       return
     end
-    -- The state machine does not decode the arguments, so it checks this size against the limit for programs.
-    -- to_json() can raise an error, so it is called before the task is changed.
+    -- The state machine does not decode the arguments, so it checks this size against the limit for
+    -- programs. to_json() can raise an error, so it is called before the task is changed.
     task.json_bytes = #codec.to_json(task.args)
     task.packed_args = packed
     task.args = nil
@@ -65,8 +65,8 @@ return function(codec)
     end
   end
 
-  --- Restores `args` in the record of a run or of its input, and returns the record. Any client can submit
-  --- `packed_args`, so it may be invalid. The record is then left as it is.
+  --- Restores `args` in the record of a run or of its input, and returns the record. Any client can
+  --- submit `packed_args`, so it may be invalid. The record is then left as it is.
   function arguments.unpack(record)
     if record and record.packed_args then
       pcall(unpack, record)

@@ -1,12 +1,14 @@
 -- Executes one attempt of a run: a program or a Lua function.
 --
--- The work runs in a child of the attempt's task, so that it can be canceled or killed without losing the
--- result. The result exists only after everything that the work started has finished.
+-- The work runs in a child of the attempt's task, so that it can be canceled or killed without
+-- losing the result. The result exists only after everything that the work started has finished.
 --
 -- An attempt has these states, of which it can skip any but the last:
 --
---   claimed     Nothing has run. If the attempt is stopped now, its run returns to the queue as "unstarted".
---   spawning    `is_spawning`: the program is being started, which can include a wait for a process slot.
+--   claimed     Nothing has run. If the attempt is stopped now, its run returns to the queue as
+--               "unstarted".
+--   spawning    `is_spawning`: the program is being started, which can include a wait for a process
+--               slot.
 --   running     `started_ms` is set.
 --   ending      `ending` is set, and the work is stopping.
 --   concluded   `result` is set and has been passed to the executor.
@@ -27,7 +29,8 @@ local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbea
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
 local RESULT_BYTES_MAX = 65536
 local ERROR_BYTES_MAX = 2048
-local ENCLOSING_TABLES = 5 -- tables around a result in a message, each of which is encoded in one byte here
+-- tables around a result in a message, each of which is encoded in one byte here
+local ENCLOSING_TABLES = 5
 local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 
 ---@class queue.Attempt
@@ -56,8 +59,8 @@ local last_number = 0 -- Unlike addresses, numbers give attempts a reproducible 
 -- The set of the tasks that are calling the function of an exclusive cron job.
 local exclusive_jobs = setmetatable({}, { __mode = "k" })
 
---- Returns true within the function of an exclusive cron job, and nil elsewhere. The runs that such a
---- function submits are exclusive by default.
+--- Returns true within the function of an exclusive cron job, and nil elsewhere. The runs that such
+--- a function submits are exclusive by default.
 function Attempt.is_in_exclusive_job()
   return next(exclusive_jobs) and core.lookup_inherited(exclusive_jobs)
 end
@@ -96,8 +99,8 @@ end
 --- Stops the work. The attempt gets this ending, unless it has already ended for another reason.
 function Attempt:stop(ending)
   self.ending = self.ending or ending
-  -- Work that waits for a process slot is not canceled. It sees the ending and gives up by itself, which
-  -- makes it certain that no program has started.
+  -- Work that waits for a process slot is not canceled. It sees the ending and gives up by itself,
+  -- which makes it certain that no program has started.
   if self.work and not self.is_spawning then
     self.work:cancel(ending.error or "the run was canceled")
   end
@@ -125,24 +128,26 @@ local function may_start(self)
   return self.executor:accepts(self.class)
 end
 
--- Returns the ending of a function that has returned this result. Its field `bytes` is the encoded size, by
--- which the executor limits its batches.
+-- Returns the ending of a function that has returned this result. Its field `bytes` is the encoded
+-- size, by which the executor limits its batches.
 local function encode_result(result)
   if result == nil then
     return { outcome = "ok" }
   end
-  -- Encoding raises an error unless the result leaves room for the five tables that will enclose it.
+  -- Encoding raises an error unless the result leaves room for the five tables that will enclose
+  -- it.
   local encoded = core.msgpack.encode { { { { { result } } } } }
   if #encoded - ENCLOSING_TABLES > RESULT_BYTES_MAX then
     return { outcome = "failed", error = ("result exceeds %d bytes"):format(RESULT_BYTES_MAX) }
   end
-  -- The result is copied, because the script may change its table while the result waits for delivery.
+  -- The result is copied, because the script may change its table while the result waits for
+  -- delivery.
   local copy = core.msgpack.decode(encoded:sub(ENCLOSING_TABLES + 1))
   return { outcome = "ok", result = copy, bytes = #encoded }
 end
 
--- Calls the function of the kind. If it returns an error, returns the ending and that error. Otherwise,
--- returns nothing and leaves the ending in `pending_success`, for confirm_success().
+-- Calls the function of the kind. If it returns an error, returns the ending and that error.
+-- Otherwise, returns nothing and leaves the ending in `pending_success`, for confirm_success().
 ---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
@@ -155,7 +160,8 @@ local function call_function(self, input)
     input.args,
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
-  -- A function that also serves a subscription may return a request to retry, which is a failure here.
+  -- A function that also serves a subscription may return a request to retry, which is a failure
+  -- here.
   if getmetatable(result) == Retry then
     result, err = nil, tostring(result)
   end
@@ -190,7 +196,8 @@ local function defer_cleanup(self, values, env)
   return false
 end
 
--- Starts the program as soon as a process slot is free. Returns false if the attempt has given up waiting.
+-- Starts the program as soon as a process slot is free. Returns false if the attempt has given up
+-- waiting.
 ---@param self queue.Attempt
 local function spawn_program(self, spec, values, env)
   local options = self.options
@@ -229,7 +236,8 @@ local function spawn_program(self, spec, values, env)
   return true
 end
 
--- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
+-- Runs the program, and returns the ending. Returns nil if the program has not started or was
+-- interrupted.
 ---@param self queue.Attempt
 local function run_program(self, input)
   -- A command in the submission overrides the kind's command.
@@ -258,8 +266,8 @@ local function run_program(self, input)
   return { outcome = status.code == 0 and "ok" or "failed" }
 end
 
--- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has one.
--- Returns nil and an error after a failure, so that the task cancels its children.
+-- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has
+-- one. Returns nil and an error after a failure, so that the task cancels its children.
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
   local where = describe_run(self)
@@ -279,8 +287,9 @@ local function run_to_ending(self, fn, ...)
   return nil, err
 end
 
--- Runs a program that has a cleanup command, and sets the ending. Such a command runs when its lease ends,
--- and the session's lease outlasts the attempt. The attempt therefore takes a second lease within that one.
+-- Runs a program that has a cleanup command, and sets the ending. Such a command runs when its
+-- lease ends, and the session's lease outlasts the attempt. The attempt therefore takes a second
+-- lease within that one.
 ---@param self queue.Attempt
 local function run_with_cleanup(self, input)
   local lease = self.session:grant_lease()
@@ -294,13 +303,14 @@ local function run_with_cleanup(self, input)
     holder.set_before_release(lease, function()
       self.cleaned:set()
     end)
-    -- The ending is set before the cleanup, so that a timeout or a stop in that time cannot replace it.
+    -- The ending is set before the cleanup, so that a timeout or a stop in that time cannot replace
+    -- it.
     run_to_ending(self, run_program, input)
   end)
 end
 
--- Returns the input of the run, with its `args` and `argv`, or nil after a transient error. Raises a
--- permanent error.
+-- Returns the input of the run, with its `args` and `argv`, or nil after a transient error. Raises
+-- a permanent error.
 ---@param self queue.Attempt
 local function fetch_input(self)
   if not self.run.has_input then
@@ -314,7 +324,8 @@ local function fetch_input(self)
   return input
 end
 
--- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
+-- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there
+-- is none.
 ---@param self queue.Attempt
 local function run_work(self)
   local hooks = self.executor.queue.hooks
@@ -338,8 +349,8 @@ local function run_work(self)
   return run_program(self, input)
 end
 
--- Makes `pending_success` the ending if the tasks and deferred functions of the work have succeeded too. That
--- overrides a stop that arrived too late to interrupt any of them.
+-- Makes `pending_success` the ending if the tasks and deferred functions of the work have succeeded
+-- too. That overrides a stop that arrived too late to interrupt any of them.
 ---@param self queue.Attempt
 local function confirm_success(self)
   if not self.pending_success then
@@ -352,7 +363,8 @@ local function confirm_success(self)
   end
 end
 
--- Returns what is left of the time limit, which counts only from the start of the program or function.
+-- Returns what is left of the time limit, which counts only from the start of the program or
+-- function.
 ---@param self queue.Attempt
 local function time_left_ms(self, timeout_ms)
   if not self.started_ms or self.is_spawning then
@@ -361,7 +373,8 @@ local function time_left_ms(self, timeout_ms)
   return self.started_ms + timeout_ms - core.now_ms()
 end
 
--- Waits for the work, and enforces the time limit. Sets the ending if the outcome of the task decides it.
+-- Waits for the work, and enforces the time limit. Sets the ending if the outcome of the task
+-- decides it.
 ---@param self queue.Attempt
 local function wait_for_work(self)
   local timeout_ms = self.run.timeout_ms or self.definition.timeout_ms
@@ -382,8 +395,8 @@ local function wait_for_work(self)
   end
 end
 
--- Waits until the program has exited, adds its status and the end of its output to the result, and closes
--- its log.
+-- Waits until the program has exited, adds its status and the end of its output to the result, and
+-- closes its log.
 ---@param self queue.Attempt
 local function conclude_program(self, result)
   local status = self.process:stop() or {}
@@ -401,10 +414,11 @@ local function conclude_program(self, result)
   self.log:close(result.outcome == "ok")
 end
 
---- Passes the result to the executor. The work must have ended or never begun. Further calls have no effect.
+--- Passes the result to the executor. The work must have ended or never begun. Further calls have
+--- no effect.
 function Attempt:conclude()
-  -- The result lets the next attempt start, so it must follow the cleanup command. Work that was canceled has
-  -- not waited for that command itself.
+  -- The result lets the next attempt start, so it must follow the cleanup command. Work that was
+  -- canceled has not waited for that command itself.
   if self.cleaned then
     self.cleaned:wait()
   end
@@ -419,8 +433,8 @@ function Attempt:conclude()
   }
   confirm_success(self) -- The attempt's task may have been canceled or killed while it waited.
   local ending = self.ending or self.session:describe_interruption(self)
-  -- An attempt that never started stays "unstarted", so that its run returns to the queue. A failure to
-  -- prepare it, such as unreadable arguments, does count.
+  -- An attempt that never started stays "unstarted", so that its run returns to the queue. A
+  -- failure to prepare it, such as unreadable arguments, does count.
   if self.started_ms or ending.outcome == "failed" then
     for name, value in pairs(ending) do
       result[name] = value
@@ -443,8 +457,8 @@ function Attempt:execute()
     if self.result then
       return
     end
-    -- This task was canceled. The ending is chosen before the wait, so that a planned stop remains one even
-    -- if the lease ends while the work is stopping.
+    -- This task was canceled. The ending is chosen before the wait, so that a planned stop remains
+    -- one even if the lease ends while the work is stopping.
     self:stop(self.session:describe_interruption(self))
     if self.work then
       core.wait_task(self.work)
@@ -452,7 +466,8 @@ function Attempt:execute()
     self:conclude()
   end)
   if not self.ending then
-    -- A task with the role "run" keeps its errors from failing the other attempts under the same lease.
+    -- A task with the role "run" keeps its errors from failing the other attempts under the same
+    -- lease.
     self.work = core.spawn_as("run", run_to_ending, self, run_work)
     fence.clear_context(self.work) -- The queue may have been defined within exclusive work.
     wait_for_work(self)

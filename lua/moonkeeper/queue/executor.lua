@@ -1,8 +1,8 @@
--- The executor runs the attempts of a queue on this node. Each of its steps sends at most one command,
--- `exchange`, which delivers results and claims ready runs.
+-- The executor runs the attempts of a queue on this node. Each of its steps sends at most one
+-- command, `exchange`, which delivers results and claims ready runs.
 --
--- An attempt starts only after the reply to its claim has arrived. If the reply is lost, the next exchange
--- voids the claim, which returns the runs to the queue.
+-- An attempt starts only after the reply to its claim has arrived. If the reply is lost, the next
+-- exchange voids the claim, which returns the runs to the queue.
 --
 -- README.md defines the terms, such as slot, class and starved.
 --
@@ -11,11 +11,12 @@
 --   starting   `version` is nil until the first exchange has succeeded.
 --   open       It claims runs, unless the node is draining or starved.
 --   closed     `is_closed`: the node or the app is stopping, so the executor only delivers results.
---   ended      `has_ended`: a shutdown has stopped waiting, and saves the undelivered results in a file.
+--   ended      `has_ended`: a shutdown has stopped waiting, and saves the undelivered results in a
+--              file.
 --
 -- A step reads the ready runs (poll), asks queue.placement how many of each class fall to this node
--- (choose_claims), sends the command (exchange), and passes the claimed runs to their sessions, which start
--- them.
+-- (choose_claims), sends the command (exchange), and passes the claimed runs to their sessions,
+-- which start them.
 local Attempt = require "moonkeeper.queue.attempt"
 local checked_file = require "moonkeeper.work.checked_file"
 local budget = require "moonkeeper.api.lease.budget"
@@ -29,9 +30,11 @@ local task = require "moonkeeper.api.task"
 local BATCH_MAX = 64 -- results or claims in one command
 local BATCH_BYTES = 128 * 1024 -- size beyond which a command takes no further results
 local PAGE_CLASSES = 2 * BATCH_MAX -- classes in each page of a search, except for the first
-local DEFER_MS = 100 -- polling interval during a short wait, such as for another node to claim its share
+-- polling interval during a short wait, such as for another node to claim its share
+local DEFER_MS = 100
 local RESCAN_MS = 1000 -- polling interval while there are ready runs that this node has not claimed
-local CLASSES_PER_MS = 4 -- A search that finds nothing is followed by a pause of 1 ms per this many classes.
+-- A search that finds nothing is followed by a pause of 1 ms per this many classes.
+local CLASSES_PER_MS = 4
 local SPARE_CLASSES = 4 -- classes to read in addition to one for each free slot
 local STARVED_MS = 2000 -- time for which a node without a process slot claims nothing
 local DELIVER_MS = 3000 -- time at a shutdown to deliver the results
@@ -39,7 +42,8 @@ local SAVE_MS = 2000 -- time at a shutdown to save the results that could not be
 
 local me = core.info().id
 local SHUT_DOWN = { outcome = "interrupted", is_planned = true, error = me .. " was shut down" }
-local STOPPED = { outcome = "interrupted" } -- The state machine has requested the stop and adds the reason.
+-- The state machine has requested the stop and adds the reason.
+local STOPPED = { outcome = "interrupted" }
 
 ---@class queue.Claim A request for some runs of a class.
 ---@field class queue.Class
@@ -161,14 +165,14 @@ local function count_offered_slots(self)
   return self.queue.options.slots
 end
 
--- Returns the number of runs that one command may claim. It is negative if the node runs more attempts than
--- it now offers slots.
+-- Returns the number of runs that one command may claim. It is negative if the node runs more
+-- attempts than it now offers slots.
 ---@param self queue.Executor
 local function count_claimable(self, slots)
   return math.min(slots - self.load, self.batch_max)
 end
 
--- ---- results -------------------------------------------------------------------------------------
+-- ---- results ------------------------------------------------------------------------------------
 
 --- Frees the slot of a finished attempt, and queues its result for delivery.
 function Executor:add_result(attempt)
@@ -199,7 +203,8 @@ local function collect_results(self)
   return batch
 end
 
--- Marks a run as done and passes it on as a notice. The state machine returns no notice for a success.
+-- Marks a run as done and passes it on as a notice. The state machine returns no notice for a
+-- success.
 ---@param self queue.Executor
 local function announce_success(self, run, result)
   run.state = "done"
@@ -208,8 +213,9 @@ local function announce_success(self, run, result)
   self.store.on_notice(run)
 end
 
--- Removes a delivered batch from `results` and from the sessions, and announces its successes. Some of it may
--- be gone already, because flush() can deliver the same results while an exchange is in progress.
+-- Removes a delivered batch from `results` and from the sessions, and announces its successes. Some
+-- of it may be gone already, because flush() can deliver the same results while an exchange is in
+-- progress.
 ---@param self queue.Executor
 local function complete_delivery(self, batch)
   for _, result in ipairs(batch) do
@@ -228,8 +234,8 @@ local function complete_delivery(self, batch)
   self.progressed:set()
 end
 
--- Halves the size of later batches after one has exceeded a limit of the node. If a single result is too
--- large, its data is dropped, so that it does not hold up the others.
+-- Halves the size of later batches after one has exceeded a limit of the node. If a single result
+-- is too large, its data is dropped, so that it does not hold up the others.
 ---@param self queue.Executor
 local function shrink_batch(self, batch)
   if self.batch_max > 1 then
@@ -268,9 +274,9 @@ local function is_settled(self)
   return self.load == 0 and not self:has_pending_report()
 end
 
--- Writes the undelivered results to a file. The last nodes to shut down have no quorum, so they deliver their
--- results after the next start. Otherwise, a graceful shutdown would look like a crash. The file is private,
--- because it has the output of programs.
+-- Writes the undelivered results to a file. The last nodes to shut down have no quorum, so they
+-- deliver their results after the next start. Otherwise, a graceful shutdown would look like a
+-- crash. The file is private, because it has the output of programs.
 ---@param self queue.Executor
 local function save_results(self)
   if is_settled(self) then
@@ -300,10 +306,10 @@ local function load_results(self)
   end
 end
 
--- ---- shutdown ------------------------------------------------------------------------------------
+-- ---- shutdown -----------------------------------------------------------------------------------
 
--- Lets the attempts finish for finish_ms, and stops the rest. Then waits for the delivery of their results,
--- and saves the remaining results.
+-- Lets the attempts finish for finish_ms, and stops the rest. Then waits for the delivery of their
+-- results, and saves the remaining results.
 ---@param self queue.Executor
 local function shut_down(self)
   local function is_idle()
@@ -311,7 +317,8 @@ local function shut_down(self)
   end
   self.is_closed = true
   self:notify()
-  -- If a lease is lost from now on, the likely cause is that the other nodes have been shut down too.
+  -- If a lease is lost from now on, the likely cause is that the other nodes have been shut down
+  -- too.
   for _, session in pairs(self.sessions) do
     session:begin_shutdown(SHUT_DOWN)
   end
@@ -330,8 +337,9 @@ local function shut_down(self)
   save_results(self)
 end
 
--- Registers the shutdown hook again if it needs another time limit. The node waits for the hook only up to
--- that limit, which must therefore cover all steps of shut_down() for the attempt that is slowest to stop.
+-- Registers the shutdown hook again if it needs another time limit. The node waits for the hook
+-- only up to that limit, which must therefore cover all steps of shut_down() for the attempt that
+-- is slowest to stop.
 ---@param self queue.Executor
 local function update_shutdown_hook(self)
   local timeout_ms = self.queue.options.finish_ms
@@ -348,11 +356,12 @@ local function update_shutdown_hook(self)
   end, { name = self.queue.name, timeout_ms = timeout_ms })
 end
 
--- ---- claims --------------------------------------------------------------------------------------
+-- ---- claims -------------------------------------------------------------------------------------
 
 local function is_exclusive(class, definition)
   if definition.cleanup then
-    return true -- A cleanup command runs before its lease ends, so the program must have stopped by then.
+    -- A cleanup command runs before its lease ends, so the program must have stopped by then.
+    return true
   end
   if class.placement and class.placement.exclusive ~= nil then
     return class.placement.exclusive -- The submission overrides the kind.
@@ -379,8 +388,8 @@ local function derive_terms(class, definition, options)
   return terms
 end
 
--- Returns the session for the runs of a class, and starts one if necessary. A new session notifies the
--- executor when it has its lease.
+-- Returns the session for the runs of a class, and starts one if necessary. A new session notifies
+-- the executor when it has its lease.
 ---@param self queue.Executor
 local function ensure_session(self, class, definition)
   local terms = derive_terms(class, definition, self.queue.options)
@@ -400,8 +409,8 @@ local function ensure_session(self, class, definition)
   return session
 end
 
--- Returns this node's share of the ready runs as a list of queue.Claim for at most `free` runs, and the
--- number of classes that it has examined.
+-- Returns this node's share of the ready runs as a list of queue.Claim for at most `free` runs, and
+-- the number of classes that it has examined.
 ---@param self queue.Executor
 local function choose_claims(self, page, free)
   local claims = {}
@@ -450,8 +459,8 @@ local function search(self, page, slots)
   own.slots = slots
   own.load = self.load
   self.placement:begin(page.workers)
-  -- Attempts may have ended during the query. The free slots are counted again, so that the command that
-  -- delivers their results also refills their slots.
+  -- Attempts may have ended during the query. The free slots are counted again, so that the command
+  -- that delivers their results also refills their slots.
   local free = count_claimable(self, slots)
   if free <= 0 then
     return {}
@@ -466,13 +475,13 @@ local function search(self, page, slots)
   return claims, self.placement.is_deferring and DEFER_MS or RESCAN_MS
 end
 
--- Reads this node's copy of the queue, and stops the attempts that it asks to end. Returns the claims to make
--- and, if the queue must be read again even without a change, the delay until then.
+-- Reads this node's copy of the queue, and stops the attempts that it asks to end. Returns the
+-- claims to make and, if the queue must be read again even without a change, the delay until then.
 ---@param self queue.Executor
 local function poll(self, slots)
   local pause_ms = self.next_search_ms - core.now_ms()
-  -- The number of classes to read. During a pause of the search, it is 0, but requests to stop attempts
-  -- are still read.
+  -- The number of classes to read. During a pause of the search, it is 0, but requests to stop
+  -- attempts are still read.
   local limit = 0
   if pause_ms <= 0 then
     limit = math.max(0, count_claimable(self, slots)) + SPARE_CLASSES
@@ -484,8 +493,8 @@ local function poll(self, slots)
   if page.stops and next(page.stops) then
     stop_attempts(self, page.stops)
   end
-  -- The node claims nothing until its last exchange is answered and visible in its own copy of the state. It
-  -- may be unable to apply the log, and would then not learn what it has claimed.
+  -- The node claims nothing until its last exchange is answered and visible in its own copy of the
+  -- state. It may be unable to apply the log, and would then not learn what it has claimed.
   local own = page.workers[me]
   if not own or own.version < self.version or self.unanswered_version then
     return {}
@@ -497,15 +506,18 @@ local function poll(self, slots)
   return search(self, page, slots)
 end
 
--- Records that an exchange has been answered, and passes the runs that it has claimed to their sessions.
+-- Records that an exchange has been answered, and passes the runs that it has claimed to their
+-- sessions.
 ---@param self queue.Executor
 local function accept_reply(self, reply, claims)
   local attempts = {}
   for i, run in ipairs(reply.claimed or {}) do
     run.token = reply.version
-    attempts[i] = Attempt.new(self, claims[run.wanted], run) -- `wanted` is the position of the claim.
+    -- `wanted` is the position of the claim.
+    attempts[i] = Attempt.new(self, claims[run.wanted], run)
   end
-  -- Nothing yields from here on, so a drain or shutdown sees either the open request or its attempts.
+  -- Nothing yields from here on, so a drain or shutdown sees either the open request or its
+  -- attempts.
   self.version = reply.version
   self.unanswered_version = nil
   for _, attempt in ipairs(attempts) do
@@ -538,8 +550,8 @@ local function release_claiming_sessions(self)
   end
 end
 
--- Publishes the number of slots, delivers a batch of results, and starts the runs that the claims obtain.
--- Returns true, or nil and an error.
+-- Publishes the number of slots, delivers a batch of results, and starts the runs that the claims
+-- obtain. Returns true, or nil and an error.
 ---@param self queue.Executor
 local function exchange(self, slots, claims, opts)
   local args =
@@ -549,10 +561,10 @@ local function exchange(self, slots, claims, opts)
     args.version = self.version
     args.wanted = open_claims(self, claims)
   end
-  -- A node normally gets the reply by applying its own command. With a full or hung disk it cannot, so
-  -- it would keep the leases of its finished runs forever. After each failure, the executor therefore
-  -- switches between that way and asking the leader for the reply. A claim always takes the normal way,
-  -- so its success shows that this way works again.
+  -- A node normally gets the reply by applying its own command. With a full or hung disk it cannot,
+  -- so it would keep the leases of its finished runs forever. After each failure, the executor
+  -- therefore switches between that way and asking the leader for the reply. A claim always takes
+  -- the normal way, so its success shows that this way works again.
   local is_remote = self.prefers_remote and not has_claims
   local reply, err = self.store:propose("exchange", args, opts, is_remote)
   if not reply then
@@ -568,14 +580,15 @@ local function exchange(self, slots, claims, opts)
   self.offered_slots = slots
   self.batch_max = math.min(self.batch_max + 1, BATCH_MAX) -- Gradually undoes shrink_batch().
   accept_reply(self, reply, claims)
-  -- The sessions may end only now. If a lease ended before the reply, its claimed runs would count as lost.
+  -- The sessions may end only now. If a lease ended before the reply, its claimed runs would count
+  -- as lost.
   release_claiming_sessions(self)
   complete_delivery(self, args.results)
   return true
 end
 
--- Returns the claims that can be sent now. A new session has no lease yet, and the executor may have closed
--- while poll() was waiting.
+-- Returns the claims that can be sent now. A new session has no lease yet, and the executor may
+-- have closed while poll() was waiting.
 ---@param self queue.Executor
 local function select_valid_claims(self, claims)
   local valid = {}
@@ -587,7 +600,8 @@ local function select_valid_claims(self, claims)
   return valid
 end
 
--- Sends an exchange if there is anything to claim or report. Returns the delay until the next step, if any.
+-- Sends an exchange if there is anything to claim or report. Returns the delay until the next step,
+-- if any.
 ---@param self queue.Executor
 local function step(self)
   if not self.queue.kinds.limits then
@@ -622,13 +636,14 @@ end
 
 --- Runs until the app stops.
 function Executor:run()
-  -- update_shutdown_hook() replaces this hook once the first session shows which time limit it needs.
+  -- update_shutdown_hook() replaces this hook once the first session shows which time limit it
+  -- needs.
   core.on("shutdown", function()
     shut_down(self)
   end, { name = self.queue.name })
   load_results(self)
-  -- When this task is canceled, the sessions end before any deferred function runs. They must already find
-  -- the executor closed, so a to-be-closed variable closes it.
+  -- When this task is canceled, the sessions end before any deferred function runs. They must
+  -- already find the executor closed, so a to-be-closed variable closes it.
   local _ <close> = setmetatable({}, {
     __close = function()
       self.is_closed = true

@@ -1,8 +1,8 @@
 -- The kinds of a queue: their definitions on this node, and a copy of their replicated records.
 --
--- A definition contains code and secrets, so it stays on its node. Only what the state machine needs,
--- the policy, is replicated. Definitions differ between nodes during a rollout, so only one node, normally
--- the leader, publishes its policies to the state machine.
+-- A definition contains code and secrets, so it stays on its node. Only what the state machine
+-- needs, the policy, is replicated. Definitions differ between nodes during a rollout, so only one
+-- node, normally the leader, publishes its policies to the state machine.
 local accounts = require "moonkeeper.work.accounts"
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
@@ -32,7 +32,8 @@ local BATCH_MAX = 50 -- kinds in one command
 local CALL_MS = 1000 -- time limit for asking another node whether it runs the queue
 local RECHECK_MS = 1000 -- interval for checking whether this node must take over the publishing
 local COALESCE_MS = 50 -- minimum interval between updates of the copy
-local SUBSTITUTE_MS = 2000 -- time for the leader to start the app, before another node publishes instead
+-- time for the leader to start the app, before another node publishes instead
+local SUBSTITUTE_MS = 2000
 local FAILING_AFTER = 3 -- consecutive failed runs that make a node suspect
 local SERIAL_FAILING_AFTER = 2 -- the same for a kind with the setting `overlap`, such as a cron job
 local ENVIRONMENT_BYTES_MAX = (128 << 10) - #"TASK_ARGS=\0" -- limit of Linux for one variable
@@ -108,9 +109,9 @@ local function note_change(self, name)
   end
 end
 
--- Announces a definition to the rest of the node. This publishes whether the host allows the kind's account,
--- and lets the trial of a deployment check that some node may run the kind. The definition receives the two
--- functions that undo this, `release_account` and `unregister_work`.
+-- Announces a definition to the rest of the node. This publishes whether the host allows the kind's
+-- account, and lets the trial of a deployment check that some node may run the kind. The definition
+-- receives the two functions that undo this, `release_account` and `unregister_work`.
 ---@param self queue.Kinds
 local function register(self, name, definition)
   local title = self.queue.hooks.describe { kind = name }
@@ -170,8 +171,8 @@ local function retain_only(self, listed)
   end
 end
 
--- Copies the records that have changed since the last call or, without `last`, all of them. Also copies the
--- values that apply to the whole queue, such as `limits`.
+-- Copies the records that have changed since the last call or, without `last`, all of them. Also
+-- copies the values that apply to the whole queue, such as `limits`.
 ---@param self queue.Kinds
 local function refresh_records(self)
   local after = self.last
@@ -218,9 +219,10 @@ local function find_change(definition, record)
   return { policy = definition.policy }
 end
 
--- Returns the unchecked names, beginning with the removed kinds. A new serial kind may be a removed one under
--- another name, and must then wait for its attempts. It waits only for the kinds that were removed by the
--- same command or an earlier one, so a removal must not end up in a later batch.
+-- Returns the unchecked names, beginning with the removed kinds. A new serial kind may be a removed
+-- one under another name, and must then wait for its attempts. It waits only for the kinds that
+-- were removed by the same command or an earlier one, so a removal must not end up in a later
+-- batch.
 ---@param self queue.Kinds
 local function list_unchecked(self)
   local removed = {}
@@ -231,8 +233,8 @@ local function list_unchecked(self)
   return table.move(defined, 1, #defined, #removed + 1, removed)
 end
 
--- Returns the changes for up to BATCH_MAX kinds, by name. The kinds that turn out to be up to date are
--- removed from `unchecked`.
+-- Returns the changes for up to BATCH_MAX kinds, by name. The kinds that turn out to be up to date
+-- are removed from `unchecked`.
 ---@param self queue.Kinds
 local function collect_changes(self)
   local changes = {}
@@ -251,8 +253,8 @@ local function collect_changes(self)
   return changes
 end
 
--- Returns true if this node should publish its policies. That is the leader's duty, but if the leader does
--- not run the queue, the online member with the lowest ID that does takes its place.
+-- Returns true if this node should publish its policies. That is the leader's duty, but if the
+-- leader does not run the queue, the online member with the lowest ID that does takes its place.
 ---@param self queue.Kinds
 local function is_publisher(self)
   local me = core.info().id

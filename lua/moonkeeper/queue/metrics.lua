@@ -22,7 +22,8 @@ local function open_metric(name, labels)
   return open(name, labels, { help = HELP[name] })
 end
 
-local counters = { done = {}, failed = {}, canceled = {} } -- series of tasks_runs_total, by state and kind
+-- series of tasks_runs_total, by state and kind
+local counters = { done = {}, failed = {}, canceled = {} }
 
 --- Counts a task that has ended in the state "done", "failed" or "canceled".
 function metrics.count_finished(run)
@@ -36,7 +37,8 @@ function metrics.count_finished(run)
   end
 end
 
--- By the name of a kind, the set of queues that have it. They share the series without the label `queue`.
+-- By the name of a kind, the set of queues that have it. They share the series without the label
+-- `queue`.
 local exporters = {}
 
 -- Records whether a queue still exports a kind. Returns true if any queue does.
@@ -59,8 +61,8 @@ local function remove_counters(name)
   end
 end
 
--- Updates the series of a kind, or removes them if nothing is left of the kind. Series outlive a restart of
--- the app, so they must be opened before they can be removed.
+-- Updates the series of a kind, or removes them if nothing is left of the kind. Series outlive a
+-- restart of the app, so they must be opened before they can be removed.
 ---@param status queue.KindStatus
 function metrics.export_kind(status)
   local record = status.record
@@ -68,8 +70,8 @@ function metrics.export_kind(status)
   local own = { kind = status.name, queue = status.queue }
   local is_obsolete = record.is_removed and record.queued + record.running + record.failed == 0
   local has_exporter = update_exporters(status, is_obsolete)
-  -- The series of an obsolete kind are removed. One without the label `queue` stays while any queue has the
-  -- kind.
+  -- The series of an obsolete kind are removed. One without the label `queue` stays while any queue
+  -- has the kind.
   local function set(name, labels, value)
     if not is_obsolete then
       open_metric(name, labels):set(value)

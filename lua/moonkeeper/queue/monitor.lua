@@ -1,5 +1,6 @@
--- Reports the problems of a queue, and the reasons for a drain to wait. Every node derives them from the
--- replicated state. A kind is examined again only when it changes, has waiting runs, or at a long interval.
+-- Reports the problems of a queue, and the reasons for a drain to wait. Every node derives them
+-- from the replicated state. A kind is examined again only when it changes, has waiting runs, or at
+-- a long interval.
 --
 -- A *survey* is the periodic search for stranded runs. README.md defines the other terms.
 --
@@ -51,10 +52,10 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 local Monitor = {}
 Monitor.__index = Monitor
 
--- ---- runs that no node accepts -------------------------------------------------------------------
+-- ---- runs that no node accepts ------------------------------------------------------------------
 
--- Schedules the examination of the kinds that the previous survey has listed, whose problems may have ended,
--- and of the kinds that have reached their deadline.
+-- Schedules the examination of the kinds that the previous survey has listed, whose problems may
+-- have ended, and of the kinds that have reached their deadline.
 ---@param self queue.Monitor
 local function notify_previous_and_due(self)
   for name in pairs(self.stranded) do
@@ -70,8 +71,9 @@ local function notify_previous_and_due(self)
   end
 end
 
--- Updates `stranded` and `waits_for`, and schedules the examination of the kinds whose problems may have
--- changed with time. Returns 0 if another survey must follow, or nil if it can wait for a change.
+-- Updates `stranded` and `waits_for`, and schedules the examination of the kinds whose problems may
+-- have changed with time. Returns 0 if another survey must follow, or nil if it can wait for a
+-- change.
 ---@param self queue.Monitor
 local function survey(self)
   local ready = refusals.list_ready(self.queue)
@@ -93,7 +95,7 @@ local function survey(self)
   return nil
 end
 
--- ---- problems ------------------------------------------------------------------------------------
+-- ---- problems -----------------------------------------------------------------------------------
 
 -- Returns the members on which a kind has recently kept failing while it succeeded elsewhere.
 local function list_failing(record, members)
@@ -112,8 +114,8 @@ local function is_quota_low(quota, thresholds)
   return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
 end
 
--- Returns true if the kind rejects submissions. A rejection leaves no trace in the state, so this repeats the
--- condition of the state machine.
+-- Returns true if the kind rejects submissions. A rejection leaves no trace in the state, so this
+-- repeats the condition of the state machine.
 local function is_full(record, thresholds, quota)
   if record.queued >= (record.policy.max_queued or math.huge) then
     return true
@@ -174,8 +176,8 @@ local function check_standby(queue, name, members)
   }
 end
 
--- Returns a problem if this node defines a serial kind that has no record, which happens if the leader's
--- settings lack the kind.
+-- Returns a problem if this node defines a serial kind that has no record, which happens if the
+-- leader's settings lack the kind.
 local function check_published(queue, name)
   local definition = queue.kinds.definitions[name]
   local is_serial = definition and definition.overlap
@@ -189,8 +191,8 @@ local function check_published(queue, name)
   }
 end
 
--- Returns a problem if keys are left in which early releases stored jobs. Release 0.4 moved them into the
--- queue, but its backups can contain some that it had not moved yet.
+-- Returns a problem if keys are left in which early releases stored jobs. Release 0.4 moved them
+-- into the queue, but its backups can contain some that it had not moved yet.
 local function check_old_keys(queue)
   for _, name in ipairs(queue.hooks.old_keys or {}) do
     local prefix = ("%s/%s/"):format(queue.name, name)
@@ -204,9 +206,9 @@ local function check_old_keys(queue)
   end
 end
 
--- Returns the time that the ready or running work of a kind has left until `overdue_ms`. Ready runs count
--- from the start of the longest wait. Running ones count from the time at which the kind became busy or last
--- succeeded. The end of a pause restarts both counts.
+-- Returns the time that the ready or running work of a kind has left until `overdue_ms`. Ready runs
+-- count from the start of the longest wait. Running ones count from the time at which the kind
+-- became busy or last succeeded. The end of a pause restarts both counts.
 local function time_left_ms(record, overdue_ms)
   local since_ms = record.oldest_ms or math.huge
   if record.running > 0 and record.busy_ms then
@@ -217,8 +219,8 @@ local function time_left_ms(record, overdue_ms)
   return math.max(since_ms, resumed_ms) + overdue_ms - core.median_wall_ms()
 end
 
--- Passes the status of a kind to the hook `examine`, and updates its entry in `deadlines`. Returns its
--- problems by key, or nil if it has no record.
+-- Passes the status of a kind to the hook `examine`, and updates its entry in `deadlines`. Returns
+-- its problems by key, or nil if it has no record.
 ---@param self queue.Monitor
 local function examine_kind(self, name, members, quota)
   local queue = self.queue
@@ -227,8 +229,8 @@ local function examine_kind(self, name, members, quota)
   if not record then
     return nil
   end
-  -- A kind can become overdue without any change of its record. A deadline that precedes the next periodic
-  -- examination is therefore recorded for the survey.
+  -- A kind can become overdue without any change of its record. A deadline that precedes the next
+  -- periodic examination is therefore recorded for the survey.
   local function is_overdue(left_ms)
     if left_ms > 0 and left_ms <= INTERVAL_MS then
       self.deadlines[name] = math.min(self.deadlines[name] or math.huge, core.now_ms() + left_ms)
@@ -256,8 +258,8 @@ local function examine_kind(self, name, members, quota)
   return queue.hooks.examine(status)
 end
 
--- Returns all problems of a kind by key: the problems from examine_kind(), and the problems that any queue
--- can have.
+-- Returns all problems of a kind by key: the problems from examine_kind(), and the problems that
+-- any queue can have.
 ---@param self queue.Monitor
 local function find_problems(self, name, members, quota)
   local queue = self.queue
@@ -266,8 +268,9 @@ local function find_problems(self, name, members, quota)
     problems = { [name] = check_published(queue, name) }
   end
   problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
-  -- The problems so far come from the replicated state, which is out of date on a node that does not apply
-  -- the log; see api/health.lua. A missing secret is a local fact, so it is added afterward.
+  -- The problems so far come from the replicated state, which is out of date on a node that does
+  -- not apply the log; see api/health.lua. A missing secret is a local fact, so it is added
+  -- afterward.
   for _, problem in pairs(problems) do
     problem.is_inferred = true
   end
@@ -275,8 +278,8 @@ local function find_problems(self, name, members, quota)
   return problems
 end
 
--- When the quota is nearly used up, the state machine deletes finished runs. It sees the quota only during a
--- command, so an empty one is sent in case the queue is idle.
+-- When the quota is nearly used up, the state machine deletes finished runs. It sees the quota only
+-- during a command, so an empty one is sent in case the queue is idle.
 local function request_eviction(queue, quota)
   local thresholds = queue.kinds.full
   if not thresholds or not is_quota_low(quota, thresholds) then
@@ -287,8 +290,8 @@ local function request_eviction(queue, quota)
   end)
 end
 
--- Updates `problems` for the kinds in `changed`. Once per INTERVAL_MS, it does so for all kinds, and also
--- looks for old keys and requests an eviction.
+-- Updates `problems` for the kinds in `changed`. Once per INTERVAL_MS, it does so for all kinds,
+-- and also looks for old keys and requests an eviction.
 ---@param self queue.Monitor
 local function examine_changed(self, quota)
   local queue = self.queue
@@ -310,8 +313,8 @@ local function examine_changed(self, quota)
   end
 end
 
--- Returns the problem of a node that has recently been starved. That only delays runs, so it is a warning
--- unless no program has started for a long time.
+-- Returns the problem of a node that has recently been starved. That only delays runs, so it is a
+-- warning unless no program has started for a long time.
 local function describe_starvation(executor)
   local since_ms = executor.starved_since_ms
   local is_stalled = since_ms and executor.starved_ms - since_ms >= STARVED_ERROR_MS
@@ -323,8 +326,8 @@ local function describe_starvation(executor)
   }
 end
 
--- Returns all problems of the queue by key, or nil if they cannot be determined now. Ends the executor's
--- period of starvation once that is no longer reported.
+-- Returns all problems of the queue by key, or nil if they cannot be determined now. Ends the
+-- executor's period of starvation once that is no longer reported.
 ---@param self queue.Monitor
 local function collect_problems(self)
   local queue = self.queue
@@ -362,10 +365,10 @@ function Monitor:notify(name)
   self.health:wake()
 end
 
--- ---- drain ---------------------------------------------------------------------------------------
+-- ---- drain --------------------------------------------------------------------------------------
 
--- Returns a sentence for each kind that needs this node. A serial kind has a schedule, so it needs a node
--- even while it has no run.
+-- Returns a sentence for each kind that needs this node. A serial kind has a schedule, so it needs
+-- a node even while it has no run.
 local function list_dependents(queue)
   local classes = refusals.list_ready(queue)
   for name, record in pairs(queue.kinds.records) do
@@ -390,8 +393,8 @@ local function list_dependents(queue)
   return reasons
 end
 
--- Makes sure that the cache `dependents` is current. If a node changes while list_dependents() waits,
--- notify() discards the entry, and the loop starts over.
+-- Makes sure that the cache `dependents` is current. If a node changes while list_dependents()
+-- waits, notify() discards the entry, and the loop starts over.
 ---@param self queue.Monitor
 local function refresh_dependents(self)
   while not self.dependents or core.now_ms() >= self.dependents.until_ms do
@@ -402,8 +405,9 @@ local function refresh_dependents(self)
   end
 end
 
--- Returns a sentence for each reason why a drain of this node is not complete. The field `runs` of the list
--- counts the reasons that concern active runs, which are the only ones that `members remove` waits for.
+-- Returns a sentence for each reason why a drain of this node is not complete. The field `runs` of
+-- the list counts the reasons that concern active runs, which are the only ones that
+-- `members remove` waits for.
 ---@param self queue.Monitor
 local function list_drain_reasons(self)
   local queue = self.queue

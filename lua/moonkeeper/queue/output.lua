@@ -1,21 +1,25 @@
--- Keeps the output of a queue's attempts in private files on the executing node, and serves it to the RPC
--- method job_output.
+-- Keeps the output of a queue's attempts in private files on the executing node, and serves it to
+-- the RPC method job_output.
 --
---   .mk-output/QUEUE/TOKEN-KIND-ID.OFFSET        a part of the output, which starts at this byte offset
+--   .mk-output/QUEUE/TOKEN-KIND-ID.OFFSET        a part of the output, which starts at this byte
+--                                                offset
 --   .mk-output/QUEUE/TOKEN-KIND-ID.SIZE.failed   empty; the attempt has ended without success
---   .mk-output/QUEUE.app                         name of the deployed app; see apps/manager/job_output.lua
+--   .mk-output/QUEUE.app                         name of the deployed app; see
+--                                                apps/manager/job_output.lua
 --
--- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
--- which the reader reports. One task performs all writes, so no attempt depends on the disk.
+-- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the
+-- offsets, which the reader reports. One task performs all writes, so no attempt depends on the
+-- disk.
 --
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
 --
--- An attempt writes to its *log*, which adds chunks to the *backlog* in memory. The writing task appends them
--- to the parts. A quick success with little output needs no file, because its replicated result has it all.
+-- An attempt writes to its *log*, which adds chunks to the *backlog* in memory. The writing task
+-- appends them to the parts. A quick success with little output needs no file, because its
+-- replicated result has it all.
 --
--- This backlog is unrelated to a subscription's backlog. Files are deleted in two ways: an eviction enforces
--- the limits on their size and number, and a sweep follows a purge, the command by which an operator deletes
--- runs.
+-- This backlog is unrelated to a subscription's backlog. Files are deleted in two ways: an eviction
+-- enforces the limits on their size and number, and a sweep follows a purge, the command by which
+-- an operator deletes runs.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -26,8 +30,10 @@ local PART_BYTES = 128 << 10 -- size at which a part is full
 local PARTS_MAX = 32 -- An attempt keeps its first part and the latest ones.
 local FILES_MAX = 8192 -- below the limit of fs.list
 local BACKLOG_BYTES_MAX = 2 << 20 -- output of all attempts that waits for the disk
-local RESUME_BYTES = BACKLOG_BYTES_MAX // 2 -- size of the backlog below which waiting programs continue
-local FLOOD_BYTES_MAX = BACKLOG_BYTES_MAX // 4 -- its limit for a program that has used up PATIENCE_MS
+-- size of the backlog below which waiting programs continue
+local RESUME_BYTES = BACKLOG_BYTES_MAX // 2
+-- its limit for a program that has used up PATIENCE_MS
+local FLOOD_BYTES_MAX = BACKLOG_BYTES_MAX // 4
 local EVICTION_THRESHOLD = 1 -- fraction of the limits above which files are evicted
 local EVICTION_TARGET = 0.9 -- fraction of the limits that remains in use after an eviction
 local CHUNK_OVERHEAD_BYTES = 512 -- memory for the tables of a chunk
@@ -35,7 +41,8 @@ local MERGE_BYTES = 8 << 10 -- size up to which a waiting chunk absorbs the next
 local PATIENCE_MS = 1000 -- total time for which a full backlog may delay one program
 local HOLD_MS = 1000 -- time for which short output stays in memory, in case it needs no file
 local PROBE_MS = 10000 -- interval for checking whether a disk that has failed works again
-local SWEEP_MS = 1000 -- minimum interval between sweeps, because a large purge consists of many commands
+-- minimum interval between sweeps, because a large purge consists of many commands
+local SWEEP_MS = 1000
 local FAILED = ".failed"
 
 local output = {}
@@ -53,7 +60,7 @@ function output.topic(queue)
   return "moonkeeper.output." .. digest(queue)
 end
 
--- ---- files ---------------------------------------------------------------------------------------
+-- ---- files --------------------------------------------------------------------------------------
 
 ---@class queue.Part One file.
 ---@field offset integer
@@ -142,8 +149,9 @@ function Archive:load()
   self.is_loaded = true
 end
 
--- Returns the names of the attempts, beginning with the oldest ones of the largest groups. The running,
--- failed and other attempts of each kind form separate groups, so frequent ones do not displace rare ones.
+-- Returns the names of the attempts, beginning with the oldest ones of the largest groups. The
+-- running, failed and other attempts of each kind form separate groups, so frequent ones do not
+-- displace rare ones.
 function Archive:list_in_eviction_order()
   local order = names.sorted_keys(self.parts)
   local group_bytes = {}
@@ -163,7 +171,8 @@ function Archive:list_in_eviction_order()
     for _, part in ipairs(parts) do
       group_bytes[group] = (group_bytes[group] or 0) + math.max(part.size, min_bytes)
     end
-    -- The factor keeps `i` from outweighing a byte, so it only decides a tie: the older attempt goes first.
+    -- The factor keeps `i` from outweighing a byte, so it only decides a tie: the older attempt
+    -- goes first.
     rank[name] = group_bytes[group] * #order - i
   end
   table.sort(order, function(a, b)
@@ -221,7 +230,7 @@ function Archive:save(chunk)
   end
 end
 
--- ---- backlog -------------------------------------------------------------------------------------
+-- ---- backlog ------------------------------------------------------------------------------------
 
 -- Reports why output is being lost or, with nil, that it no longer is.
 function Archive:set_problem(reason)
@@ -252,7 +261,8 @@ function Archive:enqueue(chunk, limit_bytes)
   return true
 end
 
--- Removes the oldest chunk from the backlog, and wakes the waiting programs if there is enough room.
+-- Removes the oldest chunk from the backlog, and wakes the waiting programs if there is enough
+-- room.
 function Archive:dequeue()
   local chunk = self.backlog[self.first]
   self.backlog[self.first] = nil
@@ -271,7 +281,8 @@ function Archive:process(chunk)
   return self:save(chunk)
 end
 
--- Returns an error if the disk rejects a write. Without this, a problem would last until the next output.
+-- Returns an error if the disk rejects a write. Without this, a problem would last until the next
+-- output.
 function Archive:probe()
   local path = self.dir .. "/probe"
   local _, err = retry_while_busy(core.append_file, path, "\n")
@@ -279,15 +290,16 @@ function Archive:probe()
   return err
 end
 
--- Requests the deletion of the files whose runs no longer exist. Comparing all files with the runs also
--- covers the purges that this node has missed while it was down.
+-- Requests the deletion of the files whose runs no longer exist. Comparing all files with the runs
+-- also covers the purges that this node has missed while it was down.
 function Archive:request_sweep()
   if not next(self.purges) then
     return
   end
   local sweep = { retained = {} }
   for page in self.queue.store:pages("started", {}) do
-    -- An attempt that is claimed after the first page may be missing from the list, so the sweep spares it.
+    -- An attempt that is claimed after the first page may be missing from the list, so the sweep
+    -- spares it.
     sweep.token_max = sweep.token_max or page.version
     for _, id in ipairs(page.ids) do
       sweep.retained[digest(id)] = true
@@ -308,8 +320,8 @@ function Archive:record_owner()
   end
 end
 
--- Writes the backlog forever. The existing files are not listed before they are needed, because the previous
--- instance of the app may still be writing after a reload.
+-- Writes the backlog forever. The existing files are not listed before they are needed, because the
+-- previous instance of the app may still be writing after a reload.
 function Archive:write_loop()
   self:record_owner()
   while true do
@@ -336,10 +348,10 @@ function Archive:write_loop()
   end
 end
 
--- ---- reading -------------------------------------------------------------------------------------
+-- ---- reading ------------------------------------------------------------------------------------
 
--- Takes data that begins at the offset `start`, and returns what it has at or after `offset`. The result is
--- a reply of Archive:read.
+-- Takes data that begins at the offset `start`, and returns what it has at or after `offset`. The
+-- result is a reply of Archive:read.
 local function slice(start, data, offset)
   offset = math.max(offset, start)
   return { offset = offset, data = data:sub(offset - start + 1) }
@@ -351,7 +363,8 @@ function Archive:read_part(name, part, offset)
     return nil, core.error("busy", "the disk is busy")
   end
   self.is_reading = true
-  -- A separate task keeps `is_reading` set until the read completes, even if the request is canceled.
+  -- A separate task keeps `is_reading` set until the read completes, even if the request is
+  -- canceled.
   local reader = core.spawn_shared(function()
     local data, err = core.fs.read(self:path(name, part))
     self.is_reading = false
@@ -364,7 +377,8 @@ function Archive:read_part(name, part, offset)
   return reader:join()
 end
 
--- Has the writing task list the existing files if necessary. Returns true if it has done so in time.
+-- Has the writing task list the existing files if necessary. Returns true if it has done so in
+-- time.
 function Archive:wait_until_loaded()
   if not self.is_loaded then
     self.has_work:set()
@@ -375,9 +389,10 @@ function Archive:wait_until_loaded()
   return self.is_loaded
 end
 
--- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
--- It searches from the oldest output to the newest: the files, the backlog, and the output that an open log
--- still holds in memory. Empty data means that there is no more output at present.
+-- Returns the first available output at or after request.offset as { offset, data }, or nil and an
+-- error.
+-- It searches from the oldest output to the newest: the files, the backlog, and the output that an
+-- open log still holds in memory. Empty data means that there is no more output at present.
 function Archive:read(request)
   if not self:wait_until_loaded() then
     return nil, core.error("busy", "the disk is busy")
@@ -410,7 +425,7 @@ function Archive:read(request)
   return nil, core.error("not_found", "it has been deleted or was never saved")
 end
 
--- ---- the log of one attempt ----------------------------------------------------------------------
+-- ---- the log of one attempt ---------------------------------------------------------------------
 
 ---@class queue.Log
 ---@field archive queue.OutputArchive
@@ -493,8 +508,8 @@ function Log:write(data)
   end
 end
 
---- Ends the log without waiting. After a success, output that is still held is discarded, because the result
---- of the attempt has it. Further calls have no effect.
+--- Ends the log without waiting. After a success, output that is still held is discarded, because
+--- the result of the attempt has it. Further calls have no effect.
 function Log:close(has_succeeded)
   if self.is_closed then
     return
@@ -526,7 +541,8 @@ function Archive:open(run)
   }, Log)
 end
 
---- Returns the archive of a queue, and starts its tasks. It follows the options output_bytes and tail_bytes.
+--- Returns the archive of a queue, and starts its tasks. It follows the options output_bytes and
+--- tail_bytes.
 function output.start(queue)
   local self = setmetatable({
     dir = ".mk-output/" .. digest(queue.name),
@@ -546,7 +562,8 @@ function output.start(queue)
     purges = {},
   }, Archive)
   core.spawn_shared(self.write_loop, self)
-  -- A purge changes `purge_index` in the record of its kind, upon which a second task requests a sweep.
+  -- A purge changes `purge_index` in the record of its kind, upon which a second task requests a
+  -- sweep.
   local purged = task.event()
   core.spawn_service(queue.store.loop, queue.store, purged, self.request_sweep, self)
   queue:watch(function(kind)
@@ -558,8 +575,8 @@ function output.start(queue)
     self.purges[kind] = index
   end)
   core.handle(output.topic(queue.name), function(request)
-    -- An error is sent as a normal reply. As an error of the handler, it would lose its code and, if the app
-    -- has secrets, its text.
+    -- An error is sent as a normal reply. As an error of the handler, it would lose its code and,
+    -- if the app has secrets, its text.
     local reply, err = self:read(request)
     return reply or { error = { code = err.code, message = err.message } }
   end)

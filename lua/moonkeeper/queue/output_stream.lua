@@ -2,15 +2,16 @@
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 
--- Returns { offset, data } for the first output that the node has at or after position.offset. Empty data
--- marks the end. The second result is the error of the request, or the error in its reply.
+-- Returns { offset, data } for the first output that the node has at or after position.offset.
+-- Empty data marks the end. The second result is the error of the request, or the error in its
+-- reply.
 local function read(node, position)
   local reply, err = core.request("job_output", node, position)
   return reply, err or reply.error
 end
 
---- Returns the body of an HTTP response: a string, or a function that streams it. Returns nil and an error if
---- the output is unavailable.
+--- Returns the body of an HTTP response: a string, or a function that streams it. Returns nil and
+--- an error if the output is unavailable.
 ---@param queue string
 ---@param run mk.Run
 return function(queue, run)

@@ -1,15 +1,16 @@
 -- Decides which of the ready runs this node claims.
 --
--- Every node distributes the runs over all *workers*, the nodes that execute the queue, in the same way, and
--- claims its own share. Only efficiency depends on their agreement, because the state machine gives a run to
--- the first node that claims it.
+-- Every node distributes the runs over all *workers*, the nodes that execute the queue, in the same
+-- way, and claims its own share. Only efficiency depends on their agreement, because the state
+-- machine gives a run to the first node that claims it.
 --
--- Runs are placed by class (see README.md). In each *round*, the executor calls begin(), and then share() for
--- each class. share() takes three steps:
+-- Runs are placed by class (see README.md). In each *round*, the executor calls begin(), and then
+-- share() for each class. share() takes three steps:
 --
 --   1. It finds the candidates: the workers that suit the class best.
 --   2. It gives one run after another to a candidate with a free slot, normally the least busy one.
---   3. If another node has not claimed the first run in time, it *passes over* that node in later rounds.
+--   3. If another node has not claimed the first run in time, it *passes over* that node in later
+--      rounds.
 local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local streaks = require "moonkeeper.queue.streaks"
@@ -62,7 +63,8 @@ Placement.__index = Placement
 --- Returns true if a node satisfies a kind's definition and the overrides of a run.
 function Placement.allows(definition, overrides, node)
   overrides = overrides or NONE
-  -- A run that was queued under release 0.4 can have a `label`, which applies in addition to `labels`.
+  -- A run that was queued under release 0.4 can have a `label`, which applies in addition to
+  -- `labels`.
   if overrides.label and not nodes.allows({ labels = { overrides.label } }, node) then
     return false
   end
@@ -104,18 +106,21 @@ function Placement:begin(workers)
   end
 end
 
--- ---- finding the candidates ------------------------------------------------------------------------
+-- ---- finding the candidates ---------------------------------------------------------------------
 
--- The *tier* of a worker is the sum of the penalties that apply to it. The candidates have the lowest tier.
--- The gaps between the values let each of the last three outweigh the penalties that are listed before it.
-local TIER_NOT_PREFERRED = 1 -- The kind prefers the leader, and the worker is a follower or keeps failing.
+-- The *tier* of a worker is the sum of the penalties that apply to it. The candidates have the
+-- lowest tier. The gaps between the values let each of the last three outweigh the penalties that
+-- are listed before it.
+-- The kind prefers the leader, and the worker is a follower or keeps failing.
+local TIER_NOT_PREFERRED = 1
 local TIER_AVOIDED = 2 -- The runs have failed on the worker. Multiplied by its position in `avoid`.
 local TIER_FAILING = 50 -- The worker keeps failing, and the runs have no further retry.
 local TIER_BROKEN = 100 -- The worker keeps failing while the kind succeeds on another node.
 local TIER_EXCLUDED = 200 -- The kind avoids the leader, and the worker leads.
 
 -- A run waits for a slot on a node of the lowest tier, even if nodes of a higher tier are idle.
--- For example, a run that has failed on n1 and then on n2 has the tiers 2 on n1, 4 on n2 and 0 on n3.
+-- For example, a run that has failed on n1 and then on n2 has the tiers 2 on n1, 4 on n2 and 0 on
+-- n3.
 local function compute_tier(worker, class, definition, avoid, keeps_failing)
   if definition.leader == "avoid" and worker.is_leader then
     return TIER_EXCLUDED
@@ -142,16 +147,16 @@ local function compute_tier(worker, class, definition, avoid, keeps_failing)
   return tier
 end
 
--- Returns the eligible workers of the lowest tier, and possibly a failing worker that is due for a *probe*: a
--- single run that shows whether it has recovered.
+-- Returns the eligible workers of the lowest tier, and possibly a failing worker that is due for a
+-- *probe*: a single run that shows whether it has recovered.
 ---@param self queue.Placement
 ---@param failing table<string, queue.Streak> The workers on which the kind keeps failing.
 local function find_candidates(self, class, definition, wait, failing)
   local candidates = {}
   local lowest = math.huge
   local probe_worker
-  -- A retry avoids the nodes of its failures only for AVOID_MS. The age of the class is used as the wait
-  -- of its runs, none of which can have waited for longer.
+  -- A retry avoids the nodes of its failures only for AVOID_MS. The age of the class is used as the
+  -- wait of its runs, none of which can have waited for longer.
   local avoid = NONE
   if class.since_ms and core.cluster_time_ms() - class.since_ms < AVOID_MS then
     avoid = class.avoid or NONE
@@ -173,22 +178,22 @@ local function find_candidates(self, class, definition, wait, failing)
       end
     end
   end
-  -- If only failing workers are left for a last retry, the run waits for a node that was recently passed
-  -- over, because that node may merely be stalled.
+  -- If only failing workers are left for a last retry, the run waits for a node that was recently
+  -- passed over, because that node may merely be stalled.
   local are_all_failing = lowest >= TIER_FAILING
   if class.is_last and are_all_failing and core.now_ms() - self.passed_ms < AVOID_MS then
     candidates = NONE
     self.is_deferring = true
   end
-  -- A probe is likely to fail. A run that has already failed serves as one only if it has a further retry and
-  -- no longer avoids any node.
+  -- A probe is likely to fail. A run that has already failed serves as one only if it has a further
+  -- retry and no longer avoids any node.
   if class.is_last or avoid[1] then
     probe_worker = nil
   end
   return candidates, probe_worker
 end
 
--- ---- distributing the runs -------------------------------------------------------------------------
+-- ---- distributing the runs ----------------------------------------------------------------------
 
 -- Returns true if `worker` should get the next run rather than `other`, which has the same tier.
 local function is_better(worker, other, definition, failing)
@@ -222,8 +227,9 @@ local function choose_worker(candidates, definition, failing)
   return best
 end
 
--- Passes over the worker that should take the first run of a class if it has not done so in time. It is then
--- left out for this run (wait.passed), and for all others until it sends a command (passed_versions).
+-- Passes over the worker that should take the first run of a class if it has not done so in time.
+-- It is then left out for this run (wait.passed), and for all others until it sends a command
+-- (passed_versions).
 ---@param self queue.Placement
 local function update_wait(self, wait, worker)
   if not worker or worker.id == me then
@@ -244,8 +250,8 @@ local function update_wait(self, wait, worker)
   self.passed_ms = core.now_ms()
 end
 
---- Distributes the runs of a class, and returns this node's share of at most count_max. Classes must be
---- passed in the order of their ranks.
+--- Distributes the runs of a class, and returns this node's share of at most count_max. Classes
+--- must be passed in the order of their ranks.
 function Placement:share(class, definition, count_max)
   local wait = self.previous_waits[class.key]
   if not wait or wait.rank ~= class.rank then
@@ -257,8 +263,8 @@ function Placement:share(class, definition, count_max)
     failing = streaks.select_failing(class, self.workers)
   end
   local candidates, probe_worker = find_candidates(self, class, definition, wait, failing)
-  -- A probe normally takes a run for which no candidate has a slot. If the candidates are never that busy, it
-  -- eventually takes the first run.
+  -- A probe normally takes a run for which no candidate has a slot. If the candidates are never
+  -- that busy, it eventually takes the first run.
   local is_probe_first = probe_worker and streaks.is_probe_overdue(failing[probe_worker.id], class)
   local share = 0
   for i = 1, class.startable do

@@ -1,15 +1,17 @@
--- Declares the attempts of ended leases lost. A lease ends when it expires, or as soon as its node has proved
--- that it has exited (src/node/requests/script_leases.h).
+-- Declares the attempts of ended leases lost. A lease ends when it expires, or as soon as its node
+-- has proved that it has exited (src/node/requests/script_leases.h).
 --
--- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient, because a
--- lease is granted before its attempts are claimed, and its end is final.
+-- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient,
+-- because a lease is granted before its attempts are claimed, and its end is final.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local task = require "moonkeeper.api.task"
 
 local POLL_MS = 250 -- minimum interval between two checks of the leases
-local POLLS_PER_TTL = 90 -- number of checks within the shortest TTL, while the queue does not change
-local SAVED_RESULTS_MS = 3000 -- time for a node that has started to deliver the results that it saved
+-- number of checks within the shortest TTL, while the queue does not change
+local POLLS_PER_TTL = 90
+-- time for a node that has started to deliver the results that it saved
+local SAVED_RESULTS_MS = 3000
 
 ---@class queue.Recovery
 ---@field queue queue.Queue
@@ -31,7 +33,8 @@ local function is_offline(node)
   return member ~= nil and not member.online
 end
 
--- Returns how long an attempt of a kind waits for its node to come back after a shutdown of all nodes.
+-- Returns how long an attempt of a kind waits for its node to come back after a shutdown of all
+-- nodes.
 local function find_patience_ms(queue, kind)
   local patience_ms
   if queue.hooks.patience_ms then
@@ -40,18 +43,20 @@ local function find_patience_ms(queue, kind)
   return patience_ms or queue.options.move_after_ms
 end
 
--- Returns true while an attempt's result may still arrive, and records the end of that wait in `holds`.
+-- Returns true while an attempt's result may still arrive, and records the end of that wait in
+-- `holds`.
 --
--- If the attempt began before this app started, all nodes may have been shut down in between. The attempt's
--- node would then have saved the result on its disk, so it gets time to come back and to deliver it.
+-- If the attempt began before this app started, all nodes may have been shut down in between. The
+-- attempt's node would then have saved the result on its disk, so it gets time to come back and to
+-- deliver it.
 ---@param self queue.Recovery
 local function awaits_result(self, attempt, holds)
   if attempt.token > self.store.connected_index then
     return false
   end
   local now_ms = core.now_ms()
-  -- The hold begins when the ended lease is first seen. It begins again at each check while the node is
-  -- offline, until the patience has run out.
+  -- The hold begins when the ended lease is first seen. It begins again at each check while the
+  -- node is offline, until the patience has run out.
   holds[attempt.id] = self.hold_ms[attempt.id] or now_ms + SAVED_RESULTS_MS
   local patience_ms = find_patience_ms(self.queue, attempt.kind)
   if now_ms - self.store.connected_ms < patience_ms and is_offline(attempt.node) then
@@ -84,23 +89,26 @@ local function report_lost_attempts(self, lease, holds)
   end
 end
 
--- Checks each lease that has attempts. Returns the delay until the next check, or nil if there is no lease.
+-- Checks each lease that has attempts. Returns the delay until the next check, or nil if there is
+-- no lease.
 ---@param self queue.Recovery
 local function check_leases(self)
   local holds = {} -- Replaces `hold_ms`, which thereby forgets the attempts that are gone.
   local wait_ms
   for _, id in ipairs(assert(self.store:peek("leases", {}))) do
     local lease = assert(core.request("query", "kv", "lease", { id = id }, { read = "local" }))
-    -- The reply for an ended lease has no `id`. The leases of attempts have no owner, so if this one has, a
-    -- client has reused the ID of an ended lease.
+    -- The reply for an ended lease has no `id`. The leases of attempts have no owner, so if this
+    -- one has, a client has reused the ID of an ended lease.
     if not lease.id or lease.owner ~= "" then
       report_lost_attempts(self, id, holds)
     end
-    -- A TTL of 90 s is checked every second. An ended lease has no TTL, and is checked after POLL_MS.
+    -- A TTL of 90 s is checked every second. An ended lease has no TTL, and is checked after
+    -- POLL_MS.
     wait_ms = math.min(wait_ms or math.huge, (lease.ttl_ms or 0) // POLLS_PER_TTL)
   end
   self.hold_ms = holds
-  task.sleep(POLL_MS) -- Unlike the returned delay, this one is not cut short by a change of the queue.
+  -- Unlike the returned delay, this one is not cut short by a change of the queue.
+  task.sleep(POLL_MS)
   if not wait_ms then
     return nil
   end

@@ -1,5 +1,6 @@
--- Finds the stranded runs of a queue, which are the ready runs that every node refuses. A node sends classes
--- to the queue's topic on another node, which replies with the classes that it refuses.
+-- Finds the stranded runs of a queue, which are the ready runs that every node refuses. A node
+-- sends classes to the queue's topic on another node, which replies with the classes that it
+-- refuses.
 -- README.md defines the terms.
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
@@ -11,8 +12,8 @@ local CLASSES_PER_CALL = 200
 
 local refusals = {}
 
--- Returns the classes that this node does not accept. A stale node, such as one with a hung disk, refuses all
--- of them, because it does not see new runs although it is online.
+-- Returns the classes that this node does not accept. A stale node, such as one with a hung disk,
+-- refuses all of them, because it does not see new runs although it is online.
 local function list_refused(queue, classes)
   local refused = core.array {}
   if not classes[1] then
@@ -40,7 +41,8 @@ local function fetch_refused(queue, node, classes)
 end
 
 --- Returns the classes that all nodes refuse.
---- Only a node itself knows whether it runs the app and has a kind in its settings, so the nodes are asked.
+--- Only a node itself knows whether it runs the app and has a kind in its settings, so the nodes
+--- are asked.
 function refusals.find_stranded(queue, classes)
   classes = list_refused(queue, classes)
   for _, member in ipairs(cluster.members()) do

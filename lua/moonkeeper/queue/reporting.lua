@@ -1,9 +1,9 @@
--- The default hooks of a queue, which present its runs to programs and operators as tasks: their names,
--- environment, metrics, events and health problems. cron replaces them with Queue:set_hooks.
+-- The default hooks of a queue, which present its runs to programs and operators as tasks: their
+-- names, environment, metrics, events and health problems. cron replaces them with Queue:set_hooks.
 --
--- Problems are derived from the replicated record of a kind (see jobs.sm.lua). Its field `failure` describes
--- the last failed attempt, `last_failed` the last task that has used up its retries, and `outage` all failed
--- attempts since the last success.
+-- Problems are derived from the replicated record of a kind (see jobs.sm.lua). Its field `failure`
+-- describes the last failed attempt, `last_failed` the last task that has used up its retries, and
+-- `outage` all failed attempts since the last success.
 --
 -- `status` is the queue.KindStatus of a kind. A task is evicted when a retention limit deletes it.
 local core = require "moonkeeper.core"
@@ -15,7 +15,8 @@ local program = require "moonkeeper.work.program"
 local NO_KIND = "(none)"
 local STRANDED_MS = 5000 -- default of overdue_ms for tasks that no node accepts
 local OUTAGE_MS = 30000 -- default of overdue_ms for an outage
-local RECENT_MS = 3600000 -- time for which a failure or an eviction is reported despite later successes
+-- time for which a failure or an eviction is reported despite later successes
+local RECENT_MS = 3600000
 local FINAL_STATES = { done = true, failed = true, canceled = true }
 
 ---@class queue.Outage
@@ -45,10 +46,10 @@ function reporting.prepare(run, args)
   return { id = run.id }, env
 end
 
--- ---- results -------------------------------------------------------------------------------------
+-- ---- results ------------------------------------------------------------------------------------
 
--- Counts a task whose end this node has recorded, and logs it if it has failed. The outcome "repeated" is not
--- the end of a task, but a late result of an earlier attempt.
+-- Counts a task whose end this node has recorded, and logs it if it has failed. The outcome
+-- "repeated" is not the end of a task, but a late result of an earlier attempt.
 function reporting.on_result(run)
   if not FINAL_STATES[run.state] or run.outcome == "repeated" then
     return
@@ -69,7 +70,7 @@ function reporting.on_result(run)
   )
 end
 
--- ---- problems ------------------------------------------------------------------------------------
+-- ---- problems -----------------------------------------------------------------------------------
 
 local function is_recent(at_ms)
   return at_ms and core.cluster_time_ms() - at_ms < RECENT_MS
@@ -79,9 +80,10 @@ local function describe_exit(run)
   return run.error or program.describe_exit(run) or "no reason was recorded"
 end
 
--- Returns true if a kind's outage says more about one task than about the kind, because no other task has
--- failed since the last success. With overdue_ms, that success must have followed the task's submission.
--- Tasks without a kind are unrelated to each other, so they need no success to compare with.
+-- Returns true if a kind's outage says more about one task than about the kind, because no other
+-- task has failed since the last success. With overdue_ms, that success must have followed the
+-- task's submission. Tasks without a kind are unrelated to each other, so they need no success to
+-- compare with.
 local function is_one_bad_task(status)
   local outage = status.record.outage
   if status.overdue_ms then
@@ -108,8 +110,9 @@ local function has_long_outage(status)
   if outage.last_ms - outage.first_ms >= limit_ms then
     return status.is_overdue(0) -- true unless the kind is paused
   end
-  -- A running attempt may still succeed, so the time since the last failure does not count yet. After many
-  -- failures it does count, but the limit is then at least twice the duration of the last success.
+  -- A running attempt may still succeed, so the time since the last failure does not count yet.
+  -- After many failures it does count, but the limit is then at least twice the duration of the
+  -- last success.
   if status.record.running > 0 then
     if (outage.count or 0) < status.record.policy.failing_after then
       return false
@@ -207,8 +210,8 @@ local function check_evicted_tasks(status)
   if not is_recent(record.evicted_ms) then
     return nil
   end
-  -- An operator dismisses this error by retrying or purging the remaining failed tasks. If the limit itself
-  -- has deleted the last of them, the error stays.
+  -- An operator dismisses this error by retrying or purging the remaining failed tasks. If the
+  -- limit itself has deleted the last of them, the error stays.
   if record.failed <= 0 and not record.has_lost_all then
     return nil
   end
@@ -220,7 +223,8 @@ local function check_evicted_tasks(status)
   }
 end
 
--- A task's idempotency key is deleted together with the task, after which a duplicate is not recognized.
+-- A task's idempotency key is deleted together with the task, after which a duplicate is not
+-- recognized.
 local function check_evicted_key(status)
   local evicted = status.record.evicted_key
   if not evicted or not is_recent(evicted.at_ms) then
@@ -252,7 +256,8 @@ local function check_failing_nodes(status)
   if not status.failing[1] then
     return nil
   end
-  -- The record of the consecutive failures on the first such node, which names the last failed attempt.
+  -- The record of the consecutive failures on the first such node, which names the last failed
+  -- attempt.
   local streak = status.record.failing[status.failing[1]]
   local show_last_failure = format_command(status, "logs --attempt " .. streak.attempt, streak.id)
   return {

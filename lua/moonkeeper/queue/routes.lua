@@ -12,7 +12,8 @@ local OK = 200
 local CREATED = 201
 local UNAUTHORIZED = 401
 local UNAVAILABLE = 503
--- The routes are public, because route() checks the authentication, and each request runs as its user.
+-- The routes are public, because route() checks the authentication, and each request runs as its
+-- user.
 local ROUTE_OPTIONS =
   { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
 local TEXT = { ["content-type"] = "text/plain", ["x-content-type-options"] = "nosniff" }
@@ -85,8 +86,8 @@ local function fetch_run(queue, id, wait_ms)
   return nil, err or core.error("not_found", "no such task: " .. id)
 end
 
--- Returns true if a submission over HTTP may have the field. An option whose entry is `true` instead of the
--- name of a type, such as `fence`, takes an object that only a script can have.
+-- Returns true if a submission over HTTP may have the field. An option whose entry is `true`
+-- instead of the name of a type, such as `fence`, takes an object that only a script can have.
 local function is_accepted_field(name, options)
   return name == "kind" or name == "args" or type(options[name]) == "string"
 end
@@ -146,7 +147,8 @@ local function send_output(queue, id, wait_ms)
   if body then
     return { headers = TEXT, body = body }
   end
-  -- Any other failure concerns the node that has the output, so it must not get the status of a bad request.
+  -- Any other failure concerns the node that has the output, so it must not get the status of a bad
+  -- request.
   if failure.code == "not_found" then
     return fail(failure)
   end

@@ -1,17 +1,22 @@
--- A session is a lease that the attempts of one node share, so that renewals do not grow with their number.
--- When the lease ends, queue.recovery declares its attempts lost. A session exists only while it has work.
+-- A session is a lease that the attempts of one node share, so that renewals do not grow with their
+-- number. When the lease ends, queue.recovery declares its attempts lost. A session exists only
+-- while it has work.
 --
--- Exclusive attempts run under the lease, and are stopped before it can expire. The others run beside it: if
--- it cannot be renewed in time, they continue, and the session moves them to a new lease.
+-- Exclusive attempts run under the lease, and are stopped before it can expire. The others run
+-- beside it: if it cannot be renewed in time, they continue, and the session moves them to a new
+-- lease.
 --
 -- A session has these states:
 --
---   waiting    It needs a lease. A session that is not exclusive returns here when its lease becomes invalid.
+--   waiting    It needs a lease. A session that is not exclusive returns here when its lease
+--              becomes invalid.
 --   open       `is_open`: it starts the attempts that the executor adds.
---   stopping   It is idle, has been canceled or has lost an exclusive lease, and concludes its attempts.
+--   stopping   It is idle, has been canceled or has lost an exclusive lease, and concludes its
+--              attempts.
 --   ended      `has_ended`: the executor creates another session for further runs.
 --
--- This session is unrelated to the session that deduplicates commands. queue.attempt defines endings.
+-- This session is unrelated to the session that deduplicates commands. queue.attempt defines
+-- endings.
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local job = require "moonkeeper.work.job"
@@ -75,8 +80,8 @@ function Session:is_valid()
   return self.is_open and self.lease:is_valid() and not self.lease.stop_error
 end
 
---- Returns true if the attempts are being stopped because the lease could not be renewed. That happens only
---- to an exclusive session, because any other one takes a new lease.
+--- Returns true if the attempts are being stopped because the lease could not be renewed. That
+--- happens only to an exclusive session, because any other one takes a new lease.
 function Session:is_lost()
   if not self.is_exclusive or not self.lease then
     return false
@@ -84,14 +89,16 @@ function Session:is_lost()
   return self.lease:is_lost() or not self.lease:is_valid()
 end
 
---- Sets the ending of the attempts that are interrupted from now on, unless the lease is already lost.
+--- Sets the ending of the attempts that are interrupted from now on, unless the lease is already
+--- lost.
 function Session:begin_shutdown(ending)
   if not self:is_lost() then
     self.shutdown = ending
   end
 end
 
---- Returns the ending of an attempt that has been canceled together with the session, or has lost its lease.
+--- Returns the ending of an attempt that has been canceled together with the session, or has lost
+--- its lease.
 ---@param attempt queue.Attempt
 function Session:describe_interruption(attempt)
   if self.shutdown then
@@ -169,8 +176,8 @@ local function serve_attempts(self)
   self.is_open = false
 end
 
--- Stops and concludes all attempts. If the stop is planned, their results are delivered before the lease is
--- revoked, so that the other nodes do not mistake it for a failure of this node.
+-- Stops and concludes all attempts. If the stop is planned, their results are delivered before the
+-- lease is revoked, so that the other nodes do not mistake it for a failure of this node.
 ---@param self queue.Session
 local function conclude_attempts(self)
   self.is_open = false
@@ -203,8 +210,8 @@ function Session:grant_lease()
   })
 end
 
--- Serves the attempts under a single lease. If none is granted, the session ends, and the executor creates
--- another one. The sleep limits the rate of these tries.
+-- Serves the attempts under a single lease. If none is granted, the session ends, and the executor
+-- creates another one. The sleep limits the rate of these tries.
 ---@param self queue.Session
 local function run_exclusive(self)
   self.lease = self:grant_lease()
@@ -221,8 +228,8 @@ local function run_exclusive(self)
   end)
 end
 
--- Moves the attempts to the current lease, and stops any that have been declared lost in the meantime.
--- Returns false if a command has failed.
+-- Moves the attempts to the current lease, and stops any that have been declared lost in the
+-- meantime. Returns false if a command has failed.
 ---@param self queue.Session
 local function try_adopt(self)
   local attempts = {}
@@ -232,7 +239,8 @@ local function try_adopt(self)
   for first = 1, #attempts, ADOPT_MAX do
     local batch = table.move(attempts, first, first + ADOPT_MAX - 1, 1, {})
     local tokens = {}
-    -- A run can have several attempts here if an earlier one was declared lost. The latest one counts.
+    -- A run can have several attempts here if an earlier one was declared lost. The latest one
+    -- counts.
     for _, attempt in ipairs(batch) do
       tokens[attempt.run.id] = math.max(tokens[attempt.run.id] or 0, attempt.run.token)
     end
@@ -249,13 +257,15 @@ local function try_adopt(self)
   return true
 end
 
--- Serves the attempts for as long as the session is needed, and replaces each lease that becomes invalid.
+-- Serves the attempts for as long as the session is needed, and replaces each lease that becomes
+-- invalid.
 ---@param self queue.Session
 local function run_nonexclusive(self)
   -- A lease is renewed after a third of its TTL, so at least two thirds remain when a node fails.
   -- Those two thirds must cover move_after_ms, so 60 s would require a TTL of 90 s.
   local ttl_ms = math.max(self.terms.move_after_ms * 3 // 2, TTL_MIN_MS)
-  request_timeout.set_ttl(ttl_ms) -- The attempts' requests outlast any stall that the lease survives.
+  -- The attempts' requests outlast any stall that the lease survives.
+  request_timeout.set_ttl(ttl_ms)
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()
     conclude_attempts(self)

@@ -1,7 +1,7 @@
 -- Access to one queue of the mk.jobs state machine, and the loops that react to its changes.
 --
--- One blocking query watches the version of the queue and wakes all listeners. Each listener then reads what
--- it needs from this node's copy of the state.
+-- One blocking query watches the version of the queue and wakes all listeners. Each listener then
+-- reads what it needs from this node's copy of the state.
 local arguments = require "moonkeeper.queue.arguments"()
 local core = require "moonkeeper.core"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
@@ -24,8 +24,8 @@ local NO_OPTIONS = {}
 local Store = { RETRY_MS = RETRY_MS }
 Store.__index = Store
 
---- `on_notice` receives the notices in the replies to commands. A notice is an outcome of an attempt or a
---- run, which the sender of the command should log.
+--- `on_notice` receives the notices in the replies to commands. A notice is an outcome of an
+--- attempt or a run, which the sender of the command should log.
 function Store.new(name, on_notice)
   return setmetatable({
     name = name,
@@ -40,7 +40,8 @@ function Store.is_permanent(err)
   return err.code == "too_large" or err.code == "rejected" or err.code == "invalid"
 end
 
---- Sends a query about this queue, whose name it adds to `args`. Returns the reply, or nil and an error.
+--- Sends a query about this queue, whose name it adds to `args`. Returns the reply, or nil and an
+--- error.
 function Store:query(name, args, opts)
   args.queue = self.name
   local reply, err = core.request("query", MACHINE, name, args, request_timeout.apply(opts))
@@ -70,8 +71,9 @@ function Store:pages(name, args)
   end
 end
 
---- Sends a command for this queue, and passes the notices of its reply to `on_notice`. Returns the reply, or
---- nil and an error. `args` is modified: it gets the queue's name, and a task's large arguments are packed.
+--- Sends a command for this queue, and passes the notices of its reply to `on_notice`. Returns the
+--- reply, or nil and an error. `args` is modified: it gets the queue's name, and a task's large
+--- arguments are packed.
 ---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
 function Store:propose(command, args, opts, is_remote)
   args.queue = self.name
@@ -91,8 +93,8 @@ function Store:propose(command, args, opts, is_remote)
   return reply, err
 end
 
--- Returns a true value once the state machine is installed. Every load is a log entry, so the source is sent
--- only if the version that it declares is newer than the installed one.
+-- Returns a true value once the state machine is installed. Every load is a log entry, so the
+-- source is sent only if the version that it declares is newer than the installed one.
 local function try_install()
   local source = core.embedded_file(SOURCE)
   local installed = core.request("query", MACHINE, "mk.status", {}, LOCAL)
@@ -102,8 +104,8 @@ local function try_install()
   return core.request("load", source, NO_OPTIONS)
 end
 
--- Waits until this node has caught up and the state machine is installed. The request "barrier" returns
--- a log index once the node has applied everything that was committed before the call.
+-- Waits until this node has caught up and the state machine is installed. The request "barrier"
+-- returns a log index once the node has applied everything that was committed before the call.
 ---@param self queue.Store
 local function connect(self)
   self.connected_index = core.request "barrier"
@@ -122,7 +124,8 @@ function Store:listen()
   return event
 end
 
---- Calls step() forever: again when `wake` is set, or after the delay that it returns. An error is retried.
+--- Calls step() forever: again when `wake` is set, or after the delay that it returns. An error is
+--- retried.
 function Store:loop(wake, step, ...)
   self.connected:wait()
   while true do
@@ -132,7 +135,8 @@ function Store:loop(wake, step, ...)
       wake:wait(result)
     else
       task.sleep(RETRY_MS) -- Raises an error if this task was canceled.
-      -- An error that is not a string comes from a failed request, which is normal during an election.
+      -- An error that is not a string comes from a failed request, which is normal during an
+      -- election.
       local level = type(result) == "string" and "warn" or "debug"
       core.log(level, "retrying after error", { queue = self.name, err = tostring(result) })
     end
@@ -149,7 +153,8 @@ function Store:run()
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
       local reply = assert(self:query("version", {}, opts))
       if reply.version == version then
-        return RETRY_MS -- While the node is stopping, queries return at once, and this loop would spin.
+        -- While the node is stopping, queries return at once, and this loop would spin.
+        return RETRY_MS
       end
       version = reply.version
       for _, event in ipairs(self.listeners) do
@@ -159,8 +164,8 @@ function Store:run()
   end)
 end
 
---- Gives the options of a submission the names that the state machine uses. Returns an error message
---- if they conflict.
+--- Gives the options of a submission the names that the state machine uses. Returns an error
+--- message if they conflict.
 function Store.rename_options(submission)
   if submission.timeout_ms == nil then
     submission.timeout_ms = submission.run_timeout_ms

@@ -1,21 +1,24 @@
 -- Judges the nodes on which a kind of run, such as one cron job, fails.
 --
--- The queue's state machine records a *streak*, the consecutive failed attempts of a kind on one node, in
--- kind.failing[node]. There are two verdicts:
+-- The queue's state machine records a *streak*, the consecutive failed attempts of a kind on one
+-- node, in kind.failing[node]. There are two verdicts:
 --
---   keeps failing  The streak has at least two attempts. The fault may lie with the node or with the runs.
+--   keeps failing  The streak has at least two attempts. The fault may lie with the node or with
+--                  the runs.
 --   broken         The fault evidently lies with the node, because the kind succeeds elsewhere.
 --
--- Such a node gets few runs or none, so it is given an occasional *probe*: a single run that shows whether it
--- has recovered.
+-- Such a node gets few runs or none, so it is given an occasional *probe*: a single run that shows
+-- whether it has recovered.
 local core = require "moonkeeper.core"
 
--- The parameter `kind` is a kind's record, or a queue.Class, which has a copy of the fields that are read.
+-- The parameter `kind` is a kind's record, or a queue.Class, which has a copy of the fields that
+-- are read.
 
 local REPEATED_FAILURES = 2
 local PROBE_MIN_MS = 1000 -- shortest interval between two probes
 local PROBE_MAX_MS = 60000
-local PROBE_SUCCESSES = 10 -- runs that succeed elsewhere between two probes, unless runs are waiting
+-- runs that succeed elsewhere between two probes, unless runs are waiting
+local PROBE_SUCCESSES = 10
 local NONE = {}
 
 ---@class queue.Streak Its times are in cluster time.
@@ -42,9 +45,9 @@ function streaks.select_failing(kind, workers)
   return failing
 end
 
---- Returns true if different runs have failed on a node while others succeeded on a node that still works.
---- policy.failing_after is the number of runs that must have failed, and kind.succeeded_on is the node of
---- the kind's last success.
+--- Returns true if different runs have failed on a node while others succeeded on a node that still
+--- works. policy.failing_after is the number of runs that must have failed, and kind.succeeded_on
+--- is the node of the kind's last success.
 function streaks.is_broken(kind, policy, node)
   local streak = kind.failing[node] or NONE
   local failed_here = streak.runs or 0
@@ -62,13 +65,14 @@ function streaks.is_broken(kind, policy, node)
   if not has_succeeded_elsewhere then
     return false
   end
-  -- If an attempt has been running for much longer than any of the failures, the node has probably recovered.
+  -- If an attempt has been running for much longer than any of the failures, the node has probably
+  -- recovered.
   return running_ms < 2 * streak.longest_ms + PROBE_MIN_MS
 end
 
---- Returns true if the node may get a probe. The interval between probes equals the time for which the node
---- has been failing, so each failed probe doubles it. After failures at 0 s and 4 s, probes that fail at once
---- are due at 8 s, 16 s, 32 s and so on.
+--- Returns true if the node may get a probe. The interval between probes equals the time for which
+--- the node has been failing, so each failed probe doubles it. After failures at 0 s and 4 s,
+--- probes that fail at once are due at 8 s, 16 s, 32 s and so on.
 function streaks.is_probe_due(streak)
   local interval_ms =
     math.min(math.max(streak.last_ms - streak.first_ms, PROBE_MIN_MS), PROBE_MAX_MS)

@@ -1,9 +1,10 @@
--- Substitutes for the modules that third-party libraries expect from C or from OpenResty. `require` consults
--- this index (src/script/sandbox/modules.c), and so does `apps deploy`, which cannot load the substitutes.
+-- Substitutes for the modules that third-party libraries expect from C or from OpenResty. `require`
+-- consults this index (src/script/sandbox/modules.c), and so does `apps deploy`, which cannot load
+-- the substitutes.
 local compat = {}
 
--- Each of these files in compat/ returns a map from module names to modules. LuaSocket's own Lua files can
--- run on socket.core and mime.core.
+-- Each of these files in compat/ returns a map from module names to modules. LuaSocket's own Lua
+-- files can run on socket.core and mime.core.
 local FILES = {
   luasocket = "socket socket.core socket.unix socket.url mime mime.core ssl",
   openresty = "ngx bit table.new table.clear table.nkeys",
@@ -13,8 +14,8 @@ local FILES = {
   digests = [[md5 openssl.digest openssl.hmac openssl.kdf openssl.rand openssl.x509 resty.md5 resty.sha1
     resty.sha224 resty.sha256 resty.sha384 resty.sha512 resty.random resty.string resty.openssl.ssl]],
 }
--- Patterns for the names of C modules. A Lua file that requires one of them cannot work in moonkeeper. Each
--- pattern matches the beginning of a name, unless it includes the closing quote.
+-- Patterns for the names of C modules. A Lua file that requires one of them cannot work in
+-- moonkeeper. Each pattern matches the beginning of a name, unless it includes the closing quote.
 local C_MODULES = { "ffi[\"']", "_openssl", "ssl%.core", "md5%.core" }
 
 local file_by_module = {}
@@ -33,8 +34,9 @@ local function is_c_wrapper(source)
   return false
 end
 
---- Returns the loader of a substitute, or nil. `source` is the app's own version of the module, if any. That
---- version takes precedence unless it wraps a C library, as LuaRocks may have installed it as a dependency.
+--- Returns the loader of a substitute, or nil. `source` is the app's own version of the module, if
+--- any. That version takes precedence unless it wraps a C library, as LuaRocks may have installed
+--- it as a dependency.
 function compat.find(module, source)
   local file = file_by_module[module]
   if not file then
@@ -48,9 +50,9 @@ function compat.find(module, source)
   end
 end
 
---- Adds functions that raise an error to `module` or a new table, and returns it. `functions` has their
---- names, separated by spaces, and `prefix` precedes the name in the error. Other missing fields stay nil,
---- because libraries test for optional features.
+--- Adds functions that raise an error to `module` or a new table, and returns it. `functions` has
+--- their names, separated by spaces, and `prefix` precedes the name in the error. Other missing
+--- fields stay nil, because libraries test for optional features.
 function compat.unsupported(prefix, functions, module)
   module = module or {}
   for name in functions:gmatch "%S+" do

@@ -1,11 +1,11 @@
 -- Evaluates one input of `moonkeeper apps console` in an app, and returns { output, values } or
 -- { output, error }. This chunk runs once for each input; see src/script/calls/console.h.
 --
--- A name in the input refers to a helper of the console, or else to a global variable of the app, or else to
--- one of its local variables. An assignment can change only a global variable.
+-- A name in the input refers to a helper of the console, or else to a global variable of the app,
+-- or else to one of its local variables. An assignment can change only a global variable.
 --
--- `inspector` is Lua's unrestricted debug library, and `source` is the input. Some helpers take a *place*,
--- "FILE" or "FILE:LINE", which selects among variables with the same name.
+-- `inspector` is Lua's unrestricted debug library, and `source` is the input. Some helpers take a
+-- *place*, "FILE" or "FILE:LINE", which selects among variables with the same name.
 local inspector, source = ...
 
 local format = require "moonkeeper.runtime.console.format"
@@ -33,7 +33,7 @@ local function add_line(text)
   room_bytes = room_bytes - #text - 1
 end
 
--- ---- the environment -----------------------------------------------------------------------------
+-- ---- the environment ----------------------------------------------------------------------------
 
 local helpers = { mk = mk }
 
@@ -123,7 +123,7 @@ function Environment.__newindex(_, name, value)
   rawset(_G, name, value)
 end
 
--- ---- evaluation ----------------------------------------------------------------------------------
+-- ---- evaluation ---------------------------------------------------------------------------------
 
 -- Compiles the input as an expression or, if it is none, as statements.
 local function compile_input()
@@ -138,8 +138,8 @@ local function compile_input()
   return chunk
 end
 
--- Adds the results to the output. Returns them as a list that can be serialized, in which the text of a value
--- replaces a value that is too large or is not plain data.
+-- Adds the results to the output. Returns them as a list that can be serialized, in which the text
+-- of a value replaces a value that is too large or is not plain data.
 local function show_results(results)
   local values = mk.array {}
   for i = 1, results.n do
@@ -160,8 +160,8 @@ local function show_results(results)
 end
 
 local function evaluate()
-  -- If the input fails or is killed, its new global variables are removed, because a runaway loop may have
-  -- filled the app's memory through one of them.
+  -- If the input fails or is killed, its new global variables are removed, because a runaway loop
+  -- may have filled the app's memory through one of them.
   local _ <close> = setmetatable({}, {
     __close = function()
       for name in inspector.next, created do

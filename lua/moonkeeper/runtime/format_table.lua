@@ -1,10 +1,12 @@
--- Formats a table for the log as one line of bounded length. The order of its fields is deterministic. Called
--- by src/script/sandbox/display.c, which provides abridge() and is_plain_table().
+-- Formats a table for the log as one line of bounded length. The order of its fields is
+-- deterministic. Called by src/script/sandbox/display.c, which provides abridge() and
+-- is_plain_table().
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 2000
 local DEPTH_MAX = 5
-local KEYS_MAX = 1000 -- A larger table shows only its sequence, because sorting would delay the app.
+-- A larger table shows only its sequence, because sorting would delay the app.
+local KEYS_MAX = 1000
 local NAME_SUFFIX_BYTES = 64 -- Only the end of a longer key is searched for SECRET_NAMES.
 -- The value of a field is hidden if its key contains one of these patterns.
 local SECRET_NAMES = {

@@ -1,15 +1,16 @@
--- A static check that runs before an app's main chunk. It finds misspelled names that would otherwise fail
--- only when their code runs. The arguments are the main chunk, a function that returns the app's files as a
--- map from path to text, and whether the check is strict, as in `moonkeeper lint` and `apps deploy`.
+-- A static check that runs before an app's main chunk. It finds misspelled names that would
+-- otherwise fail only when their code runs. The arguments are the main chunk, a function that
+-- returns the app's files as a map from path to text, and whether the check is strict, as in
+-- `moonkeeper lint` and `apps deploy`.
 --
--- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
--- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
--- check also follows aliases and covers methods, event names and options. It also warns about code that runs,
--- but probably not as intended.
+-- A node rejects only unknown fields in expressions that begin with the module itself, such as
+-- `mk.kv.lst`. That rule must not grow: an upgrade would stop apps that have a mistake in code that
+-- never runs. The strict check also follows aliases and covers methods, event names and options. It
+-- also warns about code that runs, but probably not as intended.
 --
--- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
--- value of each expression. A position, `at`, is a byte offset in the file. The warnings that need the
--- whole file come from the other modules in runtime/lint/.
+-- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known
+-- about the value of each expression. A position, `at`, is a byte offset in the file. The warnings
+-- that need the whole file come from the other modules in runtime/lint/.
 --
 -- For example, in `local mk = require "moonkeeper"; mk.kv.lst()`, rules.global recognizes
 -- `require`, rules.close_call returns the module, and rules.bind gives it to the variable.
@@ -86,18 +87,20 @@ local STARTS_EXCLUSIVE_WORK = {
 
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
---   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that table;
---                          `is_require` marks the direct result of require "moonkeeper"
+--   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that
+--                          table; `is_require` marks the direct result of require "moonkeeper"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { is_foreign }         another module, or a value that comes from one
 --   { class }              an object, such as "mk.Holder"
---   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
+--   { at, unchecked }      the result of a call without `check`, where `unchecked` is the
+--                          function's path
 --   { map }                the results or the errors of mk.task.map, which share `map`, a table
 --                          { at, can_fail, is_checked }; the results have the errors in `second`
---   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
---                          has `is_checked` after a test
+--   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning;
+--                          it also has `is_checked` after a test
 --   { call }               the result of a lint.Call, until a variable receives it
--- The modules in lint/ describe further values. {} is an unknown value, and so is a rule's result of nil.
+-- The modules in lint/ describe further values. {} is an unknown value, and so is a rule's result
+-- of nil.
 
 local BUILTINS =
   { require = true, assert = true, pcall = true, xpcall = true, tonumber = true, error = true }
@@ -130,8 +133,8 @@ local assigned
 local usage
 local protected_calls = 0 -- number of enclosing calls of pcall
 
--- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
--- resembles a known name.
+-- Under pcall, a script may be probing for a feature of another release. Such a name is reported
+-- only if it resembles a known name.
 local function report_mistake(at, message)
   if protected_calls == 0 or message:find "did you mean" then
     mistakes[#mistakes + 1] = { at = at, message = message }
@@ -180,8 +183,9 @@ local function index_object(class, name, at)
   )
 end
 
--- Returns true if an option is unknown, or if it takes one of several words and its value resembles one.
--- `accepted` is the option's entry in the signature, and `word` is its value if that is a literal string.
+-- Returns true if an option is unknown, or if it takes one of several words and its value resembles
+-- one. `accepted` is the option's entry in the signature, and `word` is its value if that is a
+-- literal string.
 local function is_suspect_option(accepted, word)
   if not accepted then
     return true
@@ -190,8 +194,9 @@ local function is_suspect_option(accepted, word)
   return takes_words and word and names.nearest(word, accepted)
 end
 
--- Reports the misspelled keys of a table constructor. A name that the file assigns as a field is exempt,
--- because the script may use the table for its own data too, or change the option before the call.
+-- Reports the misspelled keys of a table constructor. A name that the file assigns as a field is
+-- exempt, because the script may use the table for its own data too, or change the option before
+-- the call.
 local function check_options(path, keys, known)
   local undocumented = UNDOCUMENTED[path] or {}
   for _, key in ipairs(keys) do
@@ -217,7 +222,7 @@ local function find_signature(callee)
   return signatures[callee.path] or {}
 end
 
--- ---- the rules that the walker calls -------------------------------------------------------------
+-- ---- the rules that the walker calls ------------------------------------------------------------
 
 ---@type lint.Rules
 local rules = {}
@@ -314,8 +319,8 @@ local function restrict_for_node(value)
   if is_protected_call(value) then
     return value
   end
-  -- Otherwise, only the variable that receives the module is followed. It loses the mark is_require, so an
-  -- alias of it is unknown.
+  -- Otherwise, only the variable that receives the module is followed. It loses the mark
+  -- is_require, so an alias of it is unknown.
   if value.is_require then
     return { path = value.path, part = value.part }
   end
@@ -324,12 +329,14 @@ end
 
 -- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value, variable)
-  -- `get` marks a result of mk.kv.get (see lint/defaults.lua), whose error the second variable receives.
+  -- `get` marks a result of mk.kv.get (see lint/defaults.lua), whose error the second variable
+  -- receives.
   if value.get and variable.has_second then
     value.get.is_checked = true
   end
-  -- The value of a variable that is assigned later is unknown, because a loop or a closure can see that
-  -- assignment. Only `get` is kept, because its warning concerns the first use of the variable.
+  -- The value of a variable that is assigned later is unknown, because a loop or a closure can see
+  -- that assignment. Only `get` is kept, because its warning concerns the first use of the
+  -- variable.
   if variable.is_assigned then
     return { get = value.get }
   end
@@ -337,8 +344,8 @@ function rules.bind(value, variable)
   if value.reads and value.uses > 0 then
     value.uses = value.uses - 1
   end
-  -- lint/calls.lua treats a result as discarded if its variable is never used. A script that means to leave
-  -- it unused names the variable "_" or closes it.
+  -- lint/calls.lua treats a result as discarded if its variable is never used. A script that means
+  -- to leave it unused names the variable "_" or closes it.
   if value.call and variable.name ~= "_" and not variable.is_closed then
     value.call.variable = value
   end
@@ -434,7 +441,8 @@ local function record_usage(path, argv, at)
   end
 end
 
--- Marks the result of a call if it can report a failure, so that warn_if_unexamined() applies to it.
+-- Marks the result of a call if it can report a failure, so that warn_if_unexamined() applies to
+-- it.
 ---@param call lint.Call
 local function require_examination(result, call)
   local callee = call.callee
@@ -504,15 +512,15 @@ function rules.close_call(callee, arguments, at, scope)
   return describe_result(calls.add(usage.calls, scope, callee, arguments, at), signature)
 end
 
--- ---- checking the files --------------------------------------------------------------------------
+-- ---- checking the files -------------------------------------------------------------------------
 
 local function find_line(text, at)
   local _, newlines = text:sub(1, at):gsub("\n", "")
   return newlines + 1
 end
 
--- A container outlives the program that starts it, so exclusive work must stop it with a cleanup command. The
--- walker does not know which function calls which, so a file is judged as a whole.
+-- A container outlives the program that starts it, so exclusive work must stop it with a cleanup
+-- command. The walker does not know which function calls which, so a file is judged as a whole.
 local function warn_about_containers()
   if not usage.is_exclusive or usage.has_cleanup then
     return
@@ -547,8 +555,8 @@ end
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
   local assignments = walk_file(text)
-  -- The first walk could not know about later assignments, which can define a function or make a suspect
-  -- name valid.
+  -- The first walk could not know about later assignments, which can define a function or make a
+  -- suspect name valid.
   if is_strict or #mistakes > 0 then
     walk_file(text, assignments)
   end
@@ -582,7 +590,8 @@ local function check_new_files()
   end
 end
 
--- Checks each module as it is found. The modules of a local app are not known until it requires them.
+-- Checks each module as it is found. The modules of a local app are not known until it requires
+-- them.
 local function check_modules_on_require()
   -- Loading the API now ensures that check_file never enters a searcher.
   require "moonkeeper"

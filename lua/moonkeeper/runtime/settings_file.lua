@@ -1,10 +1,11 @@
--- The environment of an app's settings file. It has no effects, and can load only the Lua files in and
--- below the parent of its directory. src/config/settings_file.c limits its time and memory.
+-- The environment of an app's settings file. It has no effects, and can load only the Lua files in
+-- and below the parent of its directory. src/config/settings_file.c limits its time and memory.
 local is_special_file = ... ---@type fun(path: string): boolean
 
 local FILE_BYTES_MAX = 1 << 20
 
--- Metatables are omitted, because the settings are stored without them, and would lose inherited values.
+-- Metatables are omitted, because the settings are stored without them, and would lose inherited
+-- values.
 local FUNCTIONS = "assert error ipairs next pairs pcall select tonumber tostring type xpcall"
 local LIBRARIES = "math string table utf8"
 
@@ -48,7 +49,8 @@ local function run_file(evaluation, path, environment)
     end
   end
   table.insert(evaluation.paths, path)
-  -- A FIFO or a device can block forever. The outermost file may be one, because the user has named it.
+  -- A FIFO or a device can block forever. The outermost file may be one, because the user has named
+  -- it.
   if #running > 0 and is_special_file(path) then
     raise("cannot load %s: not a regular file", path)
   end
@@ -69,7 +71,8 @@ local function directory_of(path)
   return path:match "^.*/" or ""
 end
 
--- Returns the shortest path of the file `name` in `base`. Both paths are relative to the settings file.
+-- Returns the shortest path of the file `name` in `base`. Both paths are relative to the settings
+-- file.
 local function resolve(base, name)
   local parts = {}
   for part in (base .. name):gmatch "[^/]+" do
@@ -107,8 +110,9 @@ local function build_globals()
   return globals
 end
 
--- Returns an environment in which names are relative to `base`. A file that is loaded with dofile has its
--- own base, so that it has the same result as with --config. A module keeps the base, as is usual in Lua.
+-- Returns an environment in which names are relative to `base`. A file that is loaded with dofile
+-- has its own base, so that it has the same result as with --config. A module keeps the base, as is
+-- usual in Lua.
 ---@param evaluation settings_file.Evaluation
 local function build_environment(evaluation, base)
   local environment = {}

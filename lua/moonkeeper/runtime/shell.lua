@@ -15,7 +15,8 @@ local function start(command, options)
   return exec.spawn({ "sh", "-c", command }, options)
 end
 
--- Waits until the process has exited and its output is logged. Returns the same values as os.execute.
+-- Waits until the process has exited and its output is logged. Returns the same values as
+-- os.execute.
 local function wait_for_exit(process)
   local status, err = process:wait()
   if not status then
@@ -42,7 +43,8 @@ function shell.execute(command)
   return wait_for_exit(process)
 end
 
--- Files ---------------------------------------------------------------------------------------------
+-- Files
+-- ---------------------------------------------------------------------------------------------
 
 ---@class shell.File The result of io.popen.
 ---@field process table? Nil once the file is closed.
@@ -60,7 +62,8 @@ function File:__tostring()
   return ("file (%s)"):format(self.process and self.command or "closed")
 end
 
--- Raises an error at the caller of a method unless the file is open, and in `mode` if that is given.
+-- Raises an error at the caller of a method unless the file is open, and in `mode` if that is
+-- given.
 local function check_open(f, mode)
   if not f.process then
     error("attempt to use a closed file", 3)
@@ -179,8 +182,8 @@ local readers = {
   n = read_number,
 }
 
--- Returns { read, count } for each format. An invalid format raises an error at the given stack level, which
--- counts from the caller of this function.
+-- Returns { read, count } for each format. An invalid format raises an error at the given stack
+-- level, which counts from the caller of this function.
 local function parse_formats(formats, level)
   if formats.n == 0 then
     formats = { "l", n = 1 }
@@ -200,9 +203,11 @@ local function parse_formats(formats, level)
   return list
 end
 
--- Returns one value for each element of a result of parse_formats(), up to and including the first nil.
+-- Returns one value for each element of a result of parse_formats(), up to and including the first
+-- nil.
 local function read(f, list)
-  -- Reading buffered output never waits, so a loop over many lines could otherwise exhaust its CPU budget.
+  -- Reading buffered output never waits, so a loop over many lines could otherwise exhaust its CPU
+  -- budget.
   core.reset_budget()
   local results = {}
   for i, reader in ipairs(list) do

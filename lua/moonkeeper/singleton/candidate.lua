@@ -1,19 +1,20 @@
--- This node's part in one singleton (`self`): it waits until it may claim the singleton, holds it for
--- as long as it can, and starts over. This file has that loop and the claim. The other parts are:
+-- This node's part in one singleton (`self`): it waits until it may claim the singleton, holds it
+-- for as long as it can, and starts over. This file has that loop and the claim. The other parts
+-- are:
 --
 --   candidate.state       the list of states, and the reaction to changes
 --   candidate.tenure      running the work while this node is the holder
 --   candidate.handovers   moves and drains
 --   candidate.outcome     failures, reservations and pauses at the end of a tenure
 --
--- A node that `prefer` lists announces that it is ready, and a less preferred holder then releases the
--- singleton. Any other node waits for a vacancy, and claims it unless a rival is better suited.
+-- A node that `prefer` lists announces that it is ready, and a less preferred holder then releases
+-- the singleton. Any other node waits for a vacancy, and claims it unless a rival is better suited.
 --
 -- Only the conditional write in claim_and_hold() and the lease make the holder exclusive. All other
 -- rules decide placement, and are based on views that may be out of date.
 --
--- This node is eligible if nothing, such as a failing health check, keeps it from holding the singleton. A
--- campaign is one attempt to obtain a lease and claim the holder key.
+-- This node is eligible if nothing, such as a failing health check, keeps it from holding the
+-- singleton. A campaign is one attempt to obtain a lease and claim the holder key.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local handovers = require "moonkeeper.singleton.candidate.handovers"
@@ -59,8 +60,8 @@ local function preempts(self)
   return state.is_preferred(self) and not failures.get(self, me) and not self.is_fallback
 end
 
--- Announces that this node is ready, and waits until the node can claim the singleton or becomes ineligible.
--- Returns false if the announcement fails or the lease is lost.
+-- Announces that this node is ready, and waits until the node can claim the singleton or becomes
+-- ineligible. Returns false if the announcement fails or the lease is lost.
 local function wait_as_preferred(self, lease)
   local ready_key = keys.path(self.name, "ready/" .. self.position)
   if not kv.set(ready_key, me, { lease = lease, reserve = true }) then
@@ -86,7 +87,8 @@ local function is_closed(self)
   return not is_open(self)
 end
 
--- Waits for as long as a vacancy is better left to another node. Returns true if it is still open then.
+-- Waits for as long as a vacancy is better left to another node. Returns true if it is still open
+-- then.
 local function wait_for_rivals(self)
   local deferral = { since_ms = core.now_ms() }
   while is_open(self) and not reservation.get(self.name) and rivals.should_defer(self, deferral) do
@@ -97,7 +99,8 @@ local function wait_for_rivals(self)
   return is_open(self)
 end
 
--- Waits until no other version of the app keeps the singleton from starting, or the candidate must exit.
+-- Waits until no other version of the app keeps the singleton from starting, or the candidate must
+-- exit.
 local function wait_for_succession(self)
   -- Only a singleton that is part of a deployed version participates in the succession.
   if not self.is_declared then
@@ -118,9 +121,9 @@ local function wait_for_succession(self)
   set_reason(nil)
 end
 
--- Creates the holder key unless it exists, and then runs the tenure. After an early return, the caller
--- closes the lease, which deletes the key. `predecessor` is the node that is handing the singleton
--- over, if any.
+-- Creates the holder key unless it exists, and then runs the tenure. After an early return, the
+-- caller closes the lease, which deletes the key. `predecessor` is the node that is handing the
+-- singleton over, if any.
 local function claim_and_hold(self, lease, predecessor)
   local reserved = reservation.get(self.name)
   local key = keys.path(self.name, "holder")
@@ -148,7 +151,8 @@ local function claim_and_hold(self, lease, predecessor)
   if self.is_declared and succession.find_obstacle(self.title) then
     return
   end
-  -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
+  -- If the app began to stop during the claim, the lease is already being revoked; see
+  -- holder.stop_all().
   if state.find_reason_to_release(self) then
     return
   end
@@ -161,7 +165,8 @@ local function campaign(self)
   if not state.is_eligible(self) then
     return
   end
-  -- A node that does not preempt competes for a vacancy, and needs a lease only if no rival is better.
+  -- A node that does not preempt competes for a vacancy, and needs a lease only if no rival is
+  -- better.
   if not preempts(self) then
     if not core.status().leader_id then
       return -- The choice must be made when a claim can succeed.
@@ -239,9 +244,9 @@ local function find_permitted_node(self)
   return nil
 end
 
--- Gives up this node's reservation. If a new version has excluded this node, the reservation is passed to a
--- node that the version permits. Otherwise, a node that still runs the old version could take the singleton,
--- which would then have to move again.
+-- Gives up this node's reservation. If a new version has excluded this node, the reservation is
+-- passed to a node that the version permits. Otherwise, a node that still runs the old version
+-- could take the singleton, which would then have to move again.
 local function decline(self)
   if nodes.allows(self) then
     return reservation.remove(self.name)
@@ -285,8 +290,8 @@ function candidate.run(self)
   end)
   -- When all nodes start together, the most preferred one becomes the first holder.
   if self.position > 1 and not self.last_holder then
-    -- With three preferred nodes and the default check interval of 1 s, the second waits for 166 ms,
-    -- the third for 333 ms, and an unlisted node for 500 ms.
+    -- With three preferred nodes and the default check interval of 1 s, the second waits for
+    -- 166 ms, the third for 333 ms, and an unlisted node for 500 ms.
     local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
     state.wait_until(self, is_reserved_or_exiting, stagger_ms * (self.position - 1) // #self.prefer)
   end

@@ -1,14 +1,15 @@
--- Remembers on which nodes the work of a singleton has failed. Each node maintains its own key `failed=NODE`,
--- which has no lease and therefore survives restarts and deployments.
+-- Remembers on which nodes the work of a singleton has failed. Each node maintains its own key
+-- `failed=NODE`, which has no lease and therefore survives restarts and deployments.
 --
--- A node with a failure never takes the singleton from a holder. Only evidence of repair ends that: the work
--- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
--- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
+-- A node with a failure never takes the singleton from a holder. Only evidence of repair ends that:
+-- the work stays up on the node, its health check detects the fault and can thus also detect the
+-- repair, or an operator runs `moonkeeper singletons reset`. All other effects of a failure end
+-- with time.
 --
 -- An attempt is one tenure of a holder. work.stability defines when it is futile.
 --
--- The version of a record is the log index of its write, so it can be compared with fencing tokens. A
--- reset voids all records that are older than the singleton's `reset_version`.
+-- The version of a record is the log index of its write, so it can be compared with fencing tokens.
+-- A reset voids all records that are older than the singleton's `reset_version`.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.api.kv"
@@ -73,7 +74,8 @@ function failures.get_recent(self)
 end
 
 -- Returns the version of a node's failure while other nodes should be tried first, and 0 otherwise.
--- That lasts for 10 minutes, but only for one if the script orders the nodes with a `rank` function:
+-- That lasts for 10 minutes, but only for one if the script orders the nodes with a `rank`
+-- function:
 -- the highest rank may mark the node with the freshest data, which should not be avoided for long.
 function failures.penalty(self, node)
   local record, version = failures.get(self, node)
@@ -109,13 +111,14 @@ function failures.has_any(self)
   return find_latest(self, 0) ~= nil
 end
 
---- Returns true if the attempt in a failure record was futile. Only a futile one sets a time that the next
---- attempt must outlast.
+--- Returns true if the attempt in a failure record was futile. Only a futile one sets a time that
+--- the next attempt must outlast.
 function failures.was_futile(record)
   return record.stable_ms ~= nil
 end
 
---- Returns true if the latest attempt on this node was futile, and the work has not stayed up anywhere since.
+--- Returns true if the latest attempt on this node was futile, and the work has not stayed up
+--- anywhere since.
 function failures.is_futile_here(self)
   local record, version = failures.get(self, me)
   return record ~= nil and failures.was_futile(record) and version > keys.recovery_index(self)
@@ -127,8 +130,8 @@ function failures.describe_latest(self, index)
   return record and ("it has failed on %s: %s"):format(node, record.reason)
 end
 
---- Returns how long the work must stay up on this node to count as working. It must clearly outlast a futile
---- attempt on this node, and the latest failed attempt of the current outage.
+--- Returns how long the work must stay up on this node to count as working. It must clearly outlast
+--- a futile attempt on this node, and the latest failed attempt of the current outage.
 --- For example, 2 s normally suffice, but 6 s are required after an attempt that failed after 3 s.
 function failures.stable_ms(self)
   local own = failures.get(self, me)
@@ -161,7 +164,8 @@ function failures.save(self)
   end
 end
 
---- Records a failure of this node's attempt, and returns the record. Waits for one attempt to write it.
+--- Records a failure of this node's attempt, and returns the record. Waits for one attempt to write
+--- it.
 function failures.add(self, held, reason)
   local record = {
     reason = summarize(reason),

@@ -1,8 +1,9 @@
 -- Runs the health check of a singleton. A node becomes healthy after `rise` consecutive checks have
 -- passed, and unhealthy after `fall` consecutive checks have failed.
 --
--- The singleton (`self`) has the script's options `check`, `rise`, `fall`, `interval_ms` (the period and time
--- limit of the check) and `prepare` (a function that must succeed once before the first check).
+-- The singleton (`self`) has the script's options `check`, `rise`, `fall`, `interval_ms` (the
+-- period and time limit of the check) and `prepare` (a function that must succeed once before the
+-- first check).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -49,7 +50,8 @@ end
 ---@return singleton.CallOutcome
 function health.call(where, fn, limit_ms)
   local text, trace
-  -- Receives the results of callback.try(). Raising the error again stops the tasks that fn has started.
+  -- Receives the results of callback.try(). Raising the error again stops the tasks that fn has
+  -- started.
   local function raise_if_failed(ok, ...)
     if ok then
       return ...
@@ -108,8 +110,8 @@ function health.set(self, healthy)
   core.log(healthy and "info" or "warn", "singleton health changed", fields)
 end
 
--- Calls fn in a task that owns what fn starts. That task ends after a failure, and otherwise lasts until it
--- is canceled. Returns the task, and the results of callback.try().
+-- Calls fn in a task that owns what fn starts. That task ends after a failure, and otherwise lasts
+-- until it is canceled. Returns the task, and the results of callback.try().
 local function call_prepare(fn)
   local results
   local has_results = task.event()
@@ -118,7 +120,8 @@ local function call_prepare(fn)
     has_results:set()
     local has_returned = results[1]
     if has_returned then
-      core.disown_hooks() -- A shutdown stops the singleton before the hooks for its events have run.
+      -- A shutdown stops the singleton before the hooks for its events have run.
+      core.disown_hooks()
       core.sleep(math.huge)
     end
     return nil, "prepare has failed" -- A returned error cancels the children.
@@ -150,12 +153,14 @@ local function prepare(self, on_change)
   end
 end
 
--- An excused failure still counts toward `fall`, so the first one without an excuse takes effect at once.
+-- An excused failure still counts toward `fall`, so the first one without an excuse takes effect at
+-- once.
 local function is_excused(self)
   return not self.has_passed and self.current and self.may_stay and self.may_stay(self.current)
 end
 
---- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
+--- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has
+--- failed.
 function health.monitor(self, on_change)
   if self.prepare then
     prepare(self, on_change)

@@ -1,7 +1,8 @@
 -- The app's view of the keys of all singletons in the cluster, under lock/singleton/NAME/:
 --
 --   holder       the holder's node ID; the key's version is the fencing token
---   ready/N      the ID of the node at position N of `prefer`, while that node is ready to take over
+--   ready/N      the ID of the node at position N of `prefer`, while that node is ready to take
+--                over
 --   next         the reservation for the next holder; see singleton.reservation
 --   failed=ID    the last failure of the work on a node; see singleton.failures
 --   start=TOKEN  a start that has not lasted yet; see singleton.starts

@@ -1,5 +1,6 @@
--- An operator's orders for the singletons: the control records singleton/NAME/order. While the state of an
--- order is "stopped", the singleton has no holder. Any other order restarts the work that began before it.
+-- An operator's orders for the singletons: the control records singleton/NAME/order. While the
+-- state of an order is "stopped", the singleton has no holder. Any other order restarts the work
+-- that began before it.
 local controls = require "moonkeeper.api.cluster.controls"
 local kv = require "moonkeeper.api.kv"
 local stored = require "moonkeeper.util.stored"
@@ -7,7 +8,8 @@ local task = require "moonkeeper.api.task"
 
 local RETRY_MS = 200
 local NONE = { version = 0 }
--- Where release 0.4 has stored its orders, and the prefix that turns their names into singleton names.
+-- Where release 0.4 has stored its orders, and the prefix that turns their names into singleton
+-- names.
 local OLD_KINDS = {
   { kind = "worker", name_prefix = "" },
   { kind = "service", name_prefix = "service/" },
@@ -30,13 +32,15 @@ function orders.get(name)
   return known[name] or NONE
 end
 
---- Returns true if the work may start. The node must have applied its claim, and with it all earlier orders.
+--- Returns true if the work may start. The node must have applied its claim, and with it all
+--- earlier orders.
 function orders.permits_start(name)
   local record, err = kv.get(key_of(name), { read = "local" })
   return not err and not is_stop(record)
 end
 
--- Moves the stop orders that release 0.4 has stored to their present keys. Returns false on failure.
+-- Moves the stop orders that release 0.4 has stored to their present keys. Returns false on
+-- failure.
 local function convert_old_orders(kind, name_prefix)
   local prefix = controls.key(kind, "")
   local items = kv.list(prefix)
@@ -59,8 +63,9 @@ local function convert_old_orders(kind, name_prefix)
   return true
 end
 
---- Follows the control records of all singletons. Calls on_record(key, record, version) for each, as
---- api.cluster.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
+--- Follows the control records of all singletons. Calls on_record(key, record, version) for each,
+--- as api.cluster.controls does, and on_order(name) when an order has changed. The name is nil
+--- after a listing.
 function orders.watch(on_record, on_order)
   for _, old in ipairs(OLD_KINDS) do
     while not convert_old_orders(old.kind, old.name_prefix) do

@@ -1,8 +1,8 @@
 -- Determines whether the work of a singleton is up on any node, and reports the health problems.
 --
--- An outage begins when the holder changes or declares that it is not working. It ends when a holder is
--- stable, which means that its work has stayed up for failures.stable_ms(). The other nodes question the
--- holder only during an outage, and at the end of a trial.
+-- An outage begins when the holder changes or declares that it is not working. It ends when a
+-- holder is stable, which means that its work has stayed up for failures.stable_ms(). The other
+-- nodes question the holder only during an outage, and at the end of a trial.
 --
 -- A singleton can have three problems on a node:
 --
@@ -13,16 +13,19 @@
 -- The parameter find_obstacle(self) returns the state that keeps this node from claiming the
 -- singleton and its description, or nil.
 --
--- A singleton is vacant while it has no holder, and idle while the script or an operator has declared that it
--- needs none.
+-- A singleton is vacant while it has no holder, and idle while the script or an operator has
+-- declared that it needs none.
 --
--- update() begins an outage. monitor() then calls review() every POLL_MS, which either ends the outage
--- or chooses its problem from the holder's progress:
+-- update() begins an outage. monitor() then calls review() every POLL_MS, which either ends the
+-- outage or chooses its problem from the holder's progress:
 --
 --   progress             meaning                      problem
---   nil                  there is no holder           error after NO_HOLDER_MS and the first health checks
---   no `working_ms`      it is starting or stopping   after DOWN_MS: warning if planned, otherwise error
---   `working_ms` is set  the work is up, so far       error only if failures have kept it down for DOWN_MS
+--   nil                  there is no holder           error after NO_HOLDER_MS and the first health
+--                                                     checks
+--   no `working_ms`      it is starting or stopping   after DOWN_MS: warning if planned, otherwise
+--                                                     error
+--   `working_ms` is set  the work is up, so far       error only if failures have kept it down for
+--                                                     DOWN_MS
 --   `is_stable`          the work has stayed up       none; the outage ends
 --
 -- A kept singleton (see singleton.reservation) is an error after DOWN_MS, even without a holder.
@@ -62,8 +65,8 @@ local task = require "moonkeeper.api.task"
 local DOWN_MS = 10000 -- duration after which any outage is reported
 local POLL_MS = 250
 local MEMBERS_POLL_MS = 5000
--- A problem is reported if the singleton has had no holder for this period plus the time required for health
--- checks.
+-- A problem is reported if the singleton has had no holder for this period plus the time required
+-- for health checks.
 local NO_HOLDER_MS = 3000
 local NO_HOLDER_REMEDY =
   "Make sure that the cluster has a quorum and that one node passes the health check"
@@ -74,7 +77,7 @@ local outages = { DOWN_MS = DOWN_MS }
 
 local me = core.info().id
 
--- ---- observation ---------------------------------------------------------------------------------
+-- ---- observation --------------------------------------------------------------------------------
 
 --- Restarts the period after which a vacancy is reported.
 function outages.mark_active(self)
@@ -87,7 +90,8 @@ function outages.rise_ms(self)
   return self.check and self.rise * self.interval_ms or 0
 end
 
---- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is up.
+--- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is
+--- up.
 function outages.get_progress(self)
   local held = self.current
   if not held then
@@ -100,8 +104,8 @@ function outages.get_progress(self)
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
 end
 
--- Returns the holder and its token as far as this node knows, or nil. Without a tenure, a key that names this
--- node is a leftover, and counts as a vacancy.
+-- Returns the holder and its token as far as this node knows, or nil. Without a tenure, a key that
+-- names this node is a leftover, and counts as a vacancy.
 local function find_holder(self)
   if self.current then
     return me, self.current.token
@@ -139,12 +143,14 @@ local function find_fault(self, held)
   end
 end
 
---- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on this.
+--- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on
+--- this.
 function outages.has_stayed_up(self)
   return self.current ~= nil and self.outage == nil and not self.is_idle
 end
 
--- Returns true if the holder is the one that was last found stable, and nothing suggests that it has stopped.
+-- Returns true if the holder is the one that was last found stable, and nothing suggests that it
+-- has stopped.
 local function is_still_stable(self, node, token)
   if not node or token ~= self.stable_token then
     return false
@@ -175,8 +181,8 @@ function outages.update(self)
   end
 end
 
---- Begins an outage if the holder is offline or answers that its work is not stable. Its key does not show a
---- loss of power, because the key remains until the lease expires.
+--- Begins an outage if the holder is offline or answers that its work is not stable. Its key does
+--- not show a loss of power, because the key remains until the lease expires.
 function outages.verify_holder(self)
   local node = find_holder(self)
   local member = node and find_member(node)
@@ -213,7 +219,7 @@ function outages.watch_members(on_change)
   end
 end
 
--- ---- problems ------------------------------------------------------------------------------------
+-- ---- problems -----------------------------------------------------------------------------------
 
 local function get_node_health()
   return core.request "health" or {}
@@ -263,8 +269,9 @@ local function describe_vacancy(self, find_obstacle, has_stale_key)
   }
 end
 
--- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
--- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
+-- Returns a problem if the singleton appears to have no holder. The local copy of the holder key
+-- alone is insufficient, because a node with a hung disk or without a leader does not learn of a
+-- new holder.
 local function find_missing_holder(self, find_obstacle)
   local key = keys.path(self.name, "holder")
   local record = raft.query("kv", "get", { key = key }, { timeout_ms = CONFIRM_MS })
@@ -303,7 +310,8 @@ local function describe_start(held)
   return "still starting"
 end
 
--- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
+-- Returns the problem of a planned start or stop on this node. A stop is limited by the grace
+-- period.
 local function describe_transition(self, held)
   local text = describe_start(held)
   if phase.is_stopping(held) then
@@ -318,8 +326,8 @@ local function describe_transition(self, held)
   }
 end
 
--- Returns the problem of a singleton that a node has kept, or nil. Unlike other planned stops, this one has
--- failed, and no other node may take over. Also sets the cause of the outage.
+-- Returns the problem of a singleton that a node has kept, or nil. Unlike other planned stops, this
+-- one has failed, and no other node may take over. Also sets the cause of the outage.
 local function describe_kept(self, outage)
   local kept = reservation.get(self.name)
   if not kept or not kept.is_kept then
@@ -346,9 +354,9 @@ end
 local function find_problem(self, outage, progress, find_obstacle)
   local now_ms = core.now_ms()
   local working_ms = progress and progress.working_ms
-  -- The time for which the current attempt has been up is left out, so an attempt that appears to work
-  -- neither raises the error nor clears it. If the outage began 11 s ago and the work has been up for
-  -- 1.5 s, it counts as down for 9.5 s.
+  -- The time for which the current attempt has been up is left out, so an attempt that appears to
+  -- work neither raises the error nor clears it. If the outage began 11 s ago and the work has been
+  -- up for 1.5 s, it counts as down for 9.5 s.
   local down_ms = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms
   local is_long = down_ms >= DOWN_MS
   local kept_problem = is_long and describe_kept(self, outage)
@@ -390,7 +398,8 @@ local function describe_nonmember(self, outage, node)
   if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
-  -- A lagging node may merely have missed a new member. Once reported, the problem does not come and go.
+  -- A lagging node may merely have missed a new member. Once reported, the problem does not come
+  -- and go.
   if not outage.has_nonmember and is_lagging() then
     return nil
   end
@@ -446,7 +455,8 @@ end
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
   if node and not find_member(node) then
-    -- Neither the vacancy nor the time that failures can explain begins until the lease has expired.
+    -- Neither the vacancy nor the time that failures can explain begins until the lease has
+    -- expired.
     outages.mark_active(self)
     outage.since_ms = core.now_ms()
     return describe_nonmember(self, outage, node)
@@ -463,7 +473,8 @@ local function review(self, outage, find_obstacle)
   elseif self.is_idle then
     self.outage = nil
   elseif self.wait_reason then
-    -- A wait for another version of the app has its own report, so the outage does not age during it.
+    -- A wait for another version of the app has its own report, so the outage does not age during
+    -- it.
     outage.since_ms = core.now_ms()
     outage.held_ms = core.now_ms()
   else
@@ -471,7 +482,8 @@ local function review(self, outage, find_obstacle)
   end
 end
 
--- A failure under another version, which may have been rejected for it, says nothing about the host.
+-- A failure under another version, which may have been rejected for it, says nothing about the
+-- host.
 local function describe_failure(self)
   local failure = failures.get_recent(self)
   if not failure or failure.app_version ~= core.info().app_version then
@@ -517,7 +529,7 @@ local function review_health(self)
   }
 end
 
--- ---- the monitoring task -------------------------------------------------------------------------
+-- ---- the monitoring task ------------------------------------------------------------------------
 
 local function set_problem(key, problem)
   if problem then
@@ -567,7 +579,8 @@ function outages.monitor(self, find_obstacle, on_change)
       on_change(self)
     end
     task.sleep(POLL_MS)
-    -- A change of this node's failure record that has been pending since the last poll is written now.
+    -- A change of this node's failure record that has been pending since the last poll is written
+    -- now.
     if self.unsaved_change == unsaved then
       failures.save(self)
     end

@@ -3,11 +3,12 @@
 --   phase          meaning                                         next
 --   starting       the work has declared that it is not up yet     any other
 --   running        the work is up                                  any other
---   handing_over   guarded work is trying to stop for a handover   ending or, if the stop fails, back
+--   handing_over   guarded work is trying to stop for a handover   ending or, if the stop fails,
+--                                                                  back
 --   ending         the work is being canceled permanently           none
 --
--- The phase is derived instead of stored, because api.lease.holder can also end the tenure: when the lease
--- runs out, or when the app stops. singleton.candidate.handovers describes guarded work.
+-- The phase is derived instead of stored, because api.lease.holder can also end the tenure: when
+-- the lease runs out, or when the app stops. singleton.candidate.handovers describes guarded work.
 local phase = {}
 
 --- A move, a drain or a return to a preferred node, for which another node is ready.
@@ -36,14 +37,15 @@ function phase.is_stopping(held)
   return phase.is_ending(held) or held.handover ~= nil
 end
 
---- Asks guarded work to stop. If it is already stopping for another handover, this one takes its place. The
---- caller must wake the work, as state.update() does.
+--- Asks guarded work to stop. If it is already stopping for another handover, this one takes its
+--- place. The caller must wake the work, as state.update() does.
 ---@param handover singleton.Handover
 function phase.begin_handover(held, handover)
   held.handover = handover
 end
 
---- Declares that the handover is over, whether or not it has succeeded. Only handovers.guard() calls this.
+--- Declares that the handover is over, whether or not it has succeeded. Only handovers.guard()
+--- calls this.
 function phase.end_handover(held)
   held.handover = nil
 end

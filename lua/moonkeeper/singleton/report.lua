@@ -11,8 +11,8 @@ local report = {}
 
 local me = core.info().id
 
--- The singletons whose latest tenure on this node has failed. The history may merge only failures and
--- the attempts that follow them, so that every other move stays visible.
+-- The singletons whose latest tenure on this node has failed. The history may merge only failures
+-- and the attempts that follow them, so that every other move stays visible.
 local failing = setmetatable({}, { __mode = "k" })
 
 local function record_event(self, kind, token, event)
@@ -36,8 +36,8 @@ function report.acquisition(self, token)
   failing[self] = nil
 end
 
---- Records that the key of another holder is gone. A holder that crashes cannot record its release, so the
---- other candidates do. The holder's own record, if there is one, replaces theirs.
+--- Records that the key of another holder is gone. A holder that crashes cannot record its release,
+--- so the other candidates do. The holder's own record, if there is one, replaces theirs.
 ---@param previous { node: string, token: integer }
 function report.vacancy(self, previous)
   local event = {
@@ -55,7 +55,8 @@ function report.vacancy(self, previous)
   end)
 end
 
---- Tells bundled:notify that the work has stayed up on this node, unless an operator has caused the move.
+--- Tells bundled:notify that the work has stayed up on this node, unless an operator has caused the
+--- move.
 function report.failover(self, previous_node)
   -- A previous node that is no longer eligible was drained or excluded on purpose.
   if self.moved_by or not nodes.is_eligible(self, previous_node) then
@@ -79,8 +80,8 @@ function report.release(self, token, reason, has_failed)
   })
 end
 
---- Records the loss of the lease. The work has ended by the lease deadline, even if this node was paused and
---- detects the loss later.
+--- Records the loss of the lease. The work has ended by the lease deadline, even if this node was
+--- paused and detects the loss later.
 function report.loss(self, token, lease)
   local late_ms = math.max(0, math.floor(core.now_ms() - lease:deadline_ms()))
   record_event(self, "singleton_released", token, {

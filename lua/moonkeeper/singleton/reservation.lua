@@ -1,13 +1,14 @@
--- A holder that stops on purpose can name its successor: itself if its app is restarting, or the target of
--- `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and the other nodes do
--- not claim the singleton while the key exists. It has a separate lease, which is renewed only while a
--- restart or a deployment is waiting for other work of the app to stop. A successor that does not appear
--- therefore delays the other nodes by at most TTL_MS.
+-- A holder that stops on purpose can name its successor: itself if its app is restarting, or the
+-- target of `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and
+-- the other nodes do not claim the singleton while the key exists. It has a separate lease, which
+-- is renewed only while a restart or a deployment is waiting for other work of the app to stop. A
+-- successor that does not appear therefore delays the other nodes by at most TTL_MS.
 --
--- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
--- one has the singleton's TTL, is also renewed while the node shuts down, and outlasts the node's exit. The
--- node never declines it, and renews it from its next claim until the work has resumed or failed. It also
--- names the `app` and its own `lease`, and lists by name what `remains` of the work.
+-- A holder that has failed to undo its work *keeps* the singleton with a reservation that has
+-- `is_kept`. That one has the singleton's TTL, is also renewed while the node shuts down, and
+-- outlasts the node's exit. The node never declines it, and renews it from its next claim until the
+-- work has resumed or failed. It also names the `app` and its own `lease`, and lists by name what
+-- `remains` of the work.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
@@ -33,7 +34,8 @@ function reservation.get(name)
   end
 end
 
---- Returns true if this node has reserved the singleton for itself, which means that it was the last holder.
+--- Returns true if this node has reserved the singleton for itself, which means that it was the
+--- last holder.
 function reservation.is_own(name)
   local value = reservation.get(name)
   return value ~= nil and value.node == me and value.from == me
@@ -44,7 +46,8 @@ function reservation.is_kept(name)
   return reservation.is_own(name) and reservation.get(name).is_kept == true
 end
 
--- Returns true while the restart, deployment or shutdown that the reservation has to bridge is in progress.
+-- Returns true while the restart, deployment or shutdown that the reservation has to bridge is in
+-- progress.
 local function needs_renewal(value)
   if value.is_kept and core.is_node_stopping() then
     return true
@@ -52,9 +55,10 @@ local function needs_renewal(value)
   return holder.is_app_restarting() or core.is_deploying_settings()
 end
 
--- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
--- A kept reservation is also renewed while this node is the holder and has yet to resume the work. The task
--- lasts for as long as that reservation, because another restart can begin in that time.
+-- Runs as a daemon task, which the host cancels once the other work of an old generation has
+-- stopped.
+-- A kept reservation is also renewed while this node is the holder and has yet to resume the work.
+-- The task lasts for as long as that reservation, because another restart can begin in that time.
 local function renew(name, value, lease_id)
   core.sleep(RENEW_MS)
   while needs_renewal(value) or reservation.is_kept(name) do
@@ -95,8 +99,9 @@ function reservation.make(name, node, moved_by)
   write(name, { node = node, from = me, moved_by = moved_by }, terms)
 end
 
---- Keeps a singleton for this node. Returns true on success. Without the reservation, another node would
---- repeat the work that remains here, so the attempts continue through an election, for up to ttl_ms.
+--- Keeps a singleton for this node. Returns true on success. Without the reservation, another node
+--- would repeat the work that remains here, so the attempts continue through an election, for up to
+--- ttl_ms.
 function reservation.keep(name, ttl_ms, moved_by, remains)
   local value = { node = me, from = me, moved_by = moved_by, is_kept = true }
   value.app = core.info().app
@@ -111,14 +116,15 @@ function reservation.keep(name, ttl_ms, moved_by, remains)
   return true
 end
 
---- Takes over the renewal of a kept reservation, which an earlier process or generation may have written.
+--- Takes over the renewal of a kept reservation, which an earlier process or generation may have
+--- written.
 function reservation.adopt(name)
   local value = reservation.get(name)
   core.start_daemon(renew, name, value, value.lease)
 end
 
---- Returns the reservation of each singleton that a node has kept, even if its app no longer has that
---- singleton. Covers the names that begin with `prefix`, which the keys of the result omit.
+--- Returns the reservation of each singleton that a node has kept, even if its app no longer has
+--- that singleton. Covers the names that begin with `prefix`, which the keys of the result omit.
 function reservation.list_kept(prefix)
   local kept = {}
   local path = keys.PREFIX .. prefix

@@ -1,5 +1,6 @@
--- Decides which of several eligible nodes should take a singleton. Candidates ask each other directly when a
--- decision is due, so an idle standby writes nothing, and a rank is never older than the vacancy.
+-- Decides which of several eligible nodes should take a singleton. Candidates ask each other
+-- directly when a decision is due, so an idle standby writes nothing, and a rank is never older
+-- than the vacancy.
 --
 -- A node that sees a vacancy defers to a better node for a limited time. One rule applies:
 --
@@ -9,8 +10,8 @@
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
 --
--- A rival is another node that could take the singleton. The load of a node is the number of singletons that
--- it holds. singleton.candidate.state lists the states of a node.
+-- A rival is another node that could take the singleton. The load of a node is the number of
+-- singletons that it holds. singleton.candidate.state lists the states of a node.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -65,7 +66,7 @@ local me = core.info().id
 local app = core.info().app
 local TOPIC = "mk.singleton/" .. app
 
--- ---- inquiries -----------------------------------------------------------------------------------
+-- ---- inquiries ----------------------------------------------------------------------------------
 
 -- A rank is a list of numbers. The first difference decides, and a missing number is the lowest.
 local function is_higher(rank, other)
@@ -123,8 +124,8 @@ local function compute_rank(self)
   return LOWEST_RANK
 end
 
--- Returns a task whose result is this node's rank. During a vacancy, all nodes must compare the same values.
--- With a rank that grows over time, each node would otherwise find the others better.
+-- Returns a task whose result is this node's rank. During a vacancy, all nodes must compare the
+-- same values. With a rank that grows over time, each node would otherwise find the others better.
 local function start_ranking(self)
   local ranking = self.ranking
   local now_ms = core.now_ms()
@@ -147,8 +148,8 @@ local function is_publishing_account(self)
   return self.user and not nodes.has_account(me, self.user) and not account.find_problem(self.user)
 end
 
--- Returns true if this node is expected to leave the given state soon. For an unhealthy node, that means
--- that it is new or that its checks have begun to pass.
+-- Returns true if this node is expected to leave the given state soon. For an unhealthy node, that
+-- means that it is new or that its checks have begun to pass.
 local function is_getting_ready(self, state)
   if state == "unhealthy" then
     return self.has_passed or not self.was_healthy
@@ -177,8 +178,8 @@ local function to_answer_state(self, state)
   return state
 end
 
---- Answers the inquiries of other nodes. describe(name) returns a singleton, its state and its progress
---- (see singleton.outage), or nil.
+--- Answers the inquiries of other nodes. describe(name) returns a singleton, its state and its
+--- progress (see singleton.outage), or nil.
 function rivals.listen(describe)
   core.handle(TOPIC, function(request)
     local self, state, progress = describe(request.name)
@@ -258,7 +259,8 @@ function rivals.list(self)
   return list
 end
 
---- Returns true if a node could take the singleton if asked to, even if the singleton has failed there.
+--- Returns true if a node could take the singleton if asked to, even if the singleton has failed
+--- there.
 function rivals.can_take(self, node)
   if not names.is_one_of(node, rivals.list(self)) then
     return false
@@ -291,7 +293,8 @@ local function find_highest_standby(self, list)
   return best
 end
 
--- Returns the best standby in `list`: by rank, or else by `prefer` and then by the order of the list.
+-- Returns the best standby in `list`: by rank, or else by `prefer` and then by the order of the
+-- list.
 local function find_standby(self, list)
   if self.rank then
     return find_highest_standby(self, list)
@@ -305,9 +308,9 @@ local function find_standby(self, list)
   end
 end
 
---- Returns the best node that is ready to take the singleton from this one, or nil. A node on which the work
---- has failed comes last, and only if it has failed before `index`, the log index of the operator's command.
---- Each command thus tries a node at most once.
+--- Returns the best node that is ready to take the singleton from this one, or nil. A node on which
+--- the work has failed comes last, and only if it has failed before `index`, the log index of the
+--- operator's command. Each command thus tries a node at most once.
 function rivals.find_successor(self, index)
   local list = {}
   for _, node in ipairs(rivals.list(self)) do
@@ -339,9 +342,10 @@ function rivals.has_fallback(self)
   return false
 end
 
--- ---- spreading -----------------------------------------------------------------------------------
+-- ---- spreading ----------------------------------------------------------------------------------
 
--- Numbers of the app's singletons that this node could take, and that it is in the process of taking.
+-- Numbers of the app's singletons that this node could take, and that it is in the process of
+-- taking.
 local counts = { vacant = 0, claiming = 0 }
 
 --- Counts a singleton as "vacant", as "claiming", or not at all.
@@ -355,10 +359,10 @@ function rivals.count(self, category)
   self.counted_as = category
 end
 
--- Returns the number of singletons per node that results from giving each vacant one to the least loaded
--- node. `list` has the other candidates.
--- For example, with loads of 0, 1 and 5 and three vacant singletons, the first two nodes end up with
--- (0 + 1 + 3) / 2 = 2 each. That is below 5, so the third gets none and the share is 2.
+-- Returns the number of singletons per node that results from giving each vacant one to the least
+-- loaded node. `list` has the other candidates.
+-- For example, with loads of 0, 1 and 5 and three vacant singletons, the first two nodes end up
+-- with (0 + 1 + 3) / 2 = 2 each. That is below 5, so the third gets none and the share is 2.
 local function fair_share(list)
   local loads = { keys.load(me) }
   for _, node in ipairs(list) do
@@ -376,7 +380,7 @@ local function fair_share(list)
   end
 end
 
--- ---- leaving a vacancy to another node -----------------------------------------------------------
+-- ---- leaving a vacancy to another node ----------------------------------------------------------
 
 local rollout = { checked_ms = math.mininteger }
 
@@ -391,9 +395,9 @@ local function is_rolling_out()
   return rollout.is_switching
 end
 
--- Returns true if a better node that gave this answer is likely to claim the singleton soon. Without the wait
--- for nodes that are starting, the first node of a rollout would take all singletons. A rollout therefore
--- restarts the wait in `deferral`.
+-- Returns true if a better node that gave this answer is likely to claim the singleton soon.
+-- Without the wait for nodes that are starting, the first node of a rollout would take all
+-- singletons. A rollout therefore restarts the wait in `deferral`.
 local function is_worth_waiting(self, answer, deferral)
   local now_ms = core.now_ms()
   if answer.state == "absent" or answer.state == "starting" or answer.state == "unreachable" then
@@ -443,7 +447,8 @@ local function defers_by_rank(self, deferral)
     deferral.since_ms = core.now_ms()
   end
   for _, answer in ipairs(answers) do
-    -- Only a standby reports its rank, so a node in any other state may still turn out to be better.
+    -- Only a standby reports its rank, so a node in any other state may still turn out to be
+    -- better.
     local may_rank_higher = answer.rank == nil or is_higher(answer.rank, rank)
     local may_be_better = may_rank_higher and answer.state ~= "failing"
     if may_be_better and is_worth_waiting(self, answer, deferral) then

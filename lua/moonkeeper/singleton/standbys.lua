@@ -1,20 +1,22 @@
--- Reports the problem no_standby for a singleton that has a holder, but no node that could take over.
+-- Reports the problem no_standby for a singleton that has a holder, but no node that could take
+-- over.
 --
--- Only a node that fails the health check looks for a standby, so healthy singletons cause no messages.
--- Members that are unreachable or lack the singleton's account have their own problems.
+-- Only a node that fails the health check looks for a standby, so healthy singletons cause no
+-- messages. Members that are unreachable or lack the singleton's account have their own problems.
 local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local rivals = require "moonkeeper.singleton.rivals"
 
--- After a change of the holder, the other nodes may fail their checks until they follow the new one.
+-- After a change of the holder, the other nodes may fail their checks until they follow the new
+-- one.
 local SETTLE_MS = 10000
 
 local standbys = {}
 
 -- Asks the other nodes, if necessary. `self.lacks_standby` is the previous result.
 local function lacks_standby(self)
-  -- `reported_reason` is set while singleton.outage warns about this node's health check. A draining
-  -- node is expected to fail that check.
+  -- `reported_reason` is set while singleton.outage warns about this node's health check. A
+  -- draining node is expected to fail that check.
   if not self.reported_reason or self.is_idle or nodes.is_draining() then
     return false
   end

@@ -1,9 +1,9 @@
 -- Delays work that takes its nodes down, as it does if it exhausts their memory.
 --
--- Before the work begins, the holder writes the key start=TOKEN. The same node process deletes it when the
--- attempt is over, so a pause or a partition does not count. All keys are deleted once an attempt has lasted
--- for stability.LONG_MS, or has stayed up and then ended without harm to its node. The keys that remain are
--- the consecutive starts that have ended with the loss of a node:
+-- Before the work begins, the holder writes the key start=TOKEN. The same node process deletes it
+-- when the attempt is over, so a pause or a partition does not count. All keys are deleted once an
+-- attempt has lasted for stability.LONG_MS, or has stayed up and then ended without harm to its
+-- node. The keys that remain are the consecutive starts that have ended with the loss of a node:
 --
 --   process       ID of the node process
 --   app_version   version of the app that has created the singleton; another version starts afresh
@@ -65,7 +65,8 @@ function starts.find_delay(self)
   )
 end
 
---- Records the start of an attempt in the task of that attempt. A failed write does not prevent the start.
+--- Records the start of an attempt in the task of that attempt. A failed write does not prevent the
+--- start.
 function starts.record(self, held)
   local losses = #list_losses(self) + 1 -- if this node is lost too
   -- The limit is 8 s after the fourth loss, then 32, 128 and 512 s, and from then on 600 s.
@@ -92,7 +93,8 @@ function starts.withdraw(self, held)
   if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then
     return
   end
-  -- The work has stayed up and has not harmed its node, so the earlier losses no longer count either.
+  -- The work has stayed up and has not harmed its node, so the earlier losses no longer count
+  -- either.
   if self.stable_token == held.token then
     self.lasting_token = held.token
   end

@@ -1,20 +1,22 @@
--- Orders the exclusive work of two versions of a deployed app, because work that one version adds may be the
--- other's work under a new name:
+-- Orders the exclusive work of two versions of a deployed app, because work that one version adds
+-- may be the other's work under a new name:
 --
---   Work starts only if the wanted version declares it, and only beside work with which it shares a version.
+--   Work starts only if the wanted version declares it, and only beside work with which it shares a
+--   version.
 --
--- A version declares the singletons and the leader-only work that it registers while it loads or applies
--- settings. The wanted version is the one on trial once a node has loaded it, or else the current one. Work
--- is identified by its title, which consists of its kind and its name, such as "singleton backup".
+-- A version declares the singletons and the leader-only work that it registers while it loads or
+-- applies settings. The wanted version is the one on trial once a node has loaded it, or else the
+-- current one. Work is identified by its title, which consists of its kind and its name, such as
+-- "singleton backup".
 --
--- Each node's app manager stores its declarations under one key per app. Work first appears there, then
--- acquires its holder key or the leadership, and then checks the rule. If two starts conflict, the later
--- one in the log therefore sees the earlier one, even with local reads. A node without declarations
--- neither waits nor is waited for.
+-- Each node's app manager stores its declarations under one key per app. Work first appears there,
+-- then acquires its holder key or the leadership, and then checks the rule. If two starts conflict,
+-- the later one in the log therefore sees the earlier one, even with local reads. A node without
+-- declarations neither waits nor is waited for.
 --
--- For example, version 1 has the singletons A and B, and version 2 has B and C. During the rollout, B
--- may run beside either of the others. C shares no version with A, so it waits until A has ended. For a
--- node with version 2, A is a leftover, and A and B are its companions.
+-- For example, version 1 has the singletons A and B, and version 2 has B and C. During the rollout,
+-- B may run beside either of the others. C shares no version with A, so it waits until A has ended.
+-- For a node with version 2, A is a leftover, and A and B are its companions.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
@@ -24,7 +26,8 @@ local stored = require "moonkeeper.util.stored"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
 
-local PREFIX = keys.path("mk.declared", "") -- Writing there requires the permission to run programs.
+-- Writing there requires the permission to run programs.
+local PREFIX = keys.path("mk.declared", "")
 local POLL_MIN_MS = 8
 local POLL_MAX_MS = 256
 local ASK_MS = 250
@@ -68,7 +71,7 @@ local succession = {
 
 local me = core.info().id
 
--- ---- replicated state ----------------------------------------------------------------------------
+-- ---- replicated state ---------------------------------------------------------------------------
 
 function succession.key(app, node)
   return ("%s%s/node=%s"):format(PREFIX, app, node)
@@ -110,7 +113,8 @@ local function parse_declarations(value)
   return declarations
 end
 
---- Returns the records of one app or, without an argument, of all apps. Returns nil if the read fails.
+--- Returns the records of one app or, without an argument, of all apps. Returns nil if the read
+--- fails.
 ---@return succession.Record[]?
 function succession.list_records(app)
   local prefix = app and succession.key(app, "") or PREFIX
@@ -144,15 +148,15 @@ function succession.may_hold(node, title)
   return err ~= nil or holder == node
 end
 
--- ---- the rule ------------------------------------------------------------------------------------
+-- ---- the rule -----------------------------------------------------------------------------------
 
 -- Asks a node to bring its declarations up to date.
 local function request_refresh(node)
   core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
 end
 
--- Returns the title of work in the declaration that may be running on the node and is not in the set
--- `own_work`, or nil. May ask that node to refresh its declarations.
+-- Returns the title of work in the declaration that may be running on the node and is not in the
+-- set `own_work`, or nil. May ask that node to refresh its declarations.
 local function find_leftover(node, declaration, own_work)
   if declaration.has_ended then
     return nil
@@ -161,7 +165,8 @@ local function find_leftover(node, declaration, own_work)
     -- The cleanup of leader-only work can outlast the leadership. Only its own host waits for that.
     local is_local_leader_work = node == me and not is_singleton(title)
     if not own_work[title] and (is_local_leader_work or succession.may_hold(node, title)) then
-      -- No key shows whether leader-only work is running, so the leader has to declare that it has ended.
+      -- No key shows whether leader-only work is running, so the leader has to declare that it has
+      -- ended.
       if not is_singleton(title) then
         request_refresh(node)
       end
@@ -170,8 +175,8 @@ local function find_leftover(node, declaration, own_work)
   end
 end
 
--- Returns the set of the work of each version, by its ID. A script can declare different work on each node,
--- so a version has the work of all of them.
+-- Returns the set of the work of each version, by its ID. A script can declare different work on
+-- each node, so a version has the work of all of them.
 local function index_work_by_version(records)
   local by_version = {}
   for _, record in ipairs(records) do
@@ -248,7 +253,8 @@ local function find_conflict(view, title)
   end
 end
 
---- Returns an obstacle if any work of an app on this node must wait for the work of another version.
+--- Returns an obstacle if any work of an app on this node must wait for the work of another
+--- version.
 ---@return succession.Obstacle?
 function succession.find_any_conflict(app)
   local view = read_view(app)
@@ -263,12 +269,12 @@ function succession.find_any_conflict(app)
   end
 end
 
--- ---- in the app ----------------------------------------------------------------------------------
+-- ---- in the app ---------------------------------------------------------------------------------
 
 local next_read -- A task that is going to read the view, but has not begun yet.
 
--- Concurrent callers share one read. A caller never joins a read that has already begun, because the view
--- must include everything that the caller has written.
+-- Concurrent callers share one read. A caller never joins a read that has already begun, because
+-- the view must include everything that the caller has written.
 local function read_shared_view()
   if not next_read then
     next_read = core.spawn_shared(function()
@@ -300,7 +306,8 @@ function succession.find_obstacle(title)
   return find_conflict(view, title)
 end
 
-local reported_title -- title of the work whose wait is reported; one problem stands for all waits of the app
+-- title of the work whose wait is reported; one problem stands for all waits of the app
+local reported_title
 local reported_severity
 
 -- Clears the problem if it reports the wait of this work.

@@ -26,8 +26,8 @@ local FAILURES_MAX = 2
 
 local trial = {}
 
---- Returns true if the work is down under the running version. Work that is merely starting is not, nor is
---- work that is recovering from a rejected version.
+--- Returns true if the work is down under the running version. Work that is merely starting is not,
+--- nor is work that is recovering from a rejected version.
 ---@param is_first boolean False if another node has switched already. Any outage counts then.
 function trial.is_down(self, is_first)
   local outage = self.outage
@@ -41,9 +41,10 @@ function trial.is_down(self, is_first)
   return not is_first or outage.is_error or has_failed
 end
 
--- Adds the version's new failed attempts to `observed`. Returns the count so far and the last failure. A
--- node keeps only its latest failure, so they are collected over time. Until all nodes have the version
--- (`began_ms`), the work may have nowhere else to go, so each node counts only once.
+-- Adds the version's new failed attempts to `observed`. Returns the count so far and the last
+-- failure. A node keeps only its latest failure, so they are collected over time. Until all nodes
+-- have the version (`began_ms`), the work may have nowhere else to go, so each node counts only
+-- once.
 local function collect_failures(self, observed, deployment)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
@@ -66,18 +67,19 @@ local function collect_failures(self, observed, deployment)
   return observed.count, observed.failure
 end
 
--- Asks the nodes why none takes the singleton, and returns the reason once they have all had the time to.
--- Updates observed.busy_ms.
+-- Asks the nodes why none takes the singleton, and returns the reason once they have all had the
+-- time to. Updates observed.busy_ms.
 local function poll_for_refusal(self, observed, deployment)
-  -- A key from before this node's reboot is a vacancy for the outage, but no node can claim until it expires.
+  -- A key from before this node's reboot is a vacancy for the outage, but no node can claim until
+  -- it expires.
   if keys.get(self.name, "holder") == core.info().id then
     observed.busy_ms = core.now_ms()
   end
   local limit_ms = outages.DOWN_MS + outages.rise_ms(self)
   local vacant_ms = core.now_ms()
     - math.max(self.outage.held_ms, deployment.began_ms, observed.busy_ms)
-  -- The limit is 10 s plus the time to pass the first health checks. The nodes are asked from half of
-  -- it on, and a node that is still running `prepare` restarts the count.
+  -- The limit is 10 s plus the time to pass the first health checks. The nodes are asked from half
+  -- of it on, and a node that is still running `prepare` restarts the count.
   if vacant_ms < limit_ms // 2 then
     return nil
   end
@@ -95,7 +97,8 @@ local function poll_for_refusal(self, observed, deployment)
   return vacant_ms >= limit_ms and reason or nil
 end
 
---- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
+--- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted
+--- yet.
 ---@param deployment work_registry.Trial
 function trial.judge(self, deployment)
   if not self.trial_observations or self.trial_observations.id ~= deployment.id then
@@ -116,7 +119,8 @@ function trial.judge(self, deployment)
     return nil
   end
   local wait_reason = ("singleton %s has not stayed up yet"):format(self.name)
-  -- The polling begins once all nodes have switched, but its result counts only after the trial period.
+  -- The polling begins once all nodes have switched, but its result counts only after the trial
+  -- period.
   local refusal = deployment.began_ms and poll_for_refusal(self, observed, deployment)
   if not deployment.ended_ms then
     return nil, wait_reason

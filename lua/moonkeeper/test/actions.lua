@@ -1,14 +1,14 @@
 -- Delivers the points of script actions (src/sim/script_actions.h) to the test, and describes them.
 --
--- An action passes up to three points: "before" its request leaves the node, when it takes "effect", and
--- "after" the script has received the result.
+-- An action passes up to three points: "before" its request leaves the node, when it takes
+-- "effect", and "after" the script has received the result.
 --
--- Simulated time does not advance until every task of the test waits. A task that a listener wakes can
--- therefore inject a fault at the exact point.
+-- Simulated time does not advance until every task of the test waits. A task that a listener wakes
+-- can therefore inject a fault at the exact point.
 --
--- The field `at` of an action is the line that makes the call, such as "db.lua:40". If that line was reached
--- through other files, `from` is the line in the outermost one. `subject` is the key, URL or other object of
--- the call.
+-- The field `at` of an action is the line that makes the call, such as "db.lua:40". If that line
+-- was reached through other files, `from` is the line in the outermost one. `subject` is the key,
+-- URL or other object of the call.
 local core = require "moonkeeper.core"
 local mocks = require "moonkeeper.test.mocks"
 local task = require "moonkeeper.api.task"
@@ -38,8 +38,8 @@ end
 
 local stacks = {} -- cached results of list_lines
 
--- Returns the innermost line in each file on the stack of a call, from the inside out. If a library makes the
--- call, the last line is in the app.
+-- Returns the innermost line in each file on the stack of a call, from the inside out. If a library
+-- makes the call, the last line is in the app.
 function actions.list_lines(action)
   local stack = action.at .. "\t" .. action.callers
   if stacks[stack] then
@@ -57,7 +57,8 @@ function actions.list_lines(action)
   return lines
 end
 
--- The driver reports an absent field as "" or 0. This function and the next one replace that by nil.
+-- The driver reports an absent field as "" or 0. This function and the next one replace that by
+-- nil.
 local function complete_first_point(action, node, number)
   action.node = node.id
   action.number = number
@@ -70,7 +71,8 @@ local function complete_first_point(action, node, number)
   end
 end
 
--- After the first point, the driver reports only { point, error, status }. The other fields are inherited.
+-- After the first point, the driver reports only { point, error, status }. The other fields are
+-- inherited.
 local function complete_later_point(action, metatable)
   if action.error == "" then
     action.error = nil
@@ -124,15 +126,17 @@ function actions.listen(c, listener)
   })
 end
 
---- Makes the simulator apply a call_fault_kind (src/sim/script_actions.h) to an action at the point "before".
+--- Makes the simulator apply a call_fault_kind (src/sim/script_actions.h) to an action at the point
+--- "before".
 function actions.set_fault(c, action, effect, delay_ms, status)
   action.has_fault = true
   core.notify("cluster_fault_call", c.number, action.number, effect, delay_ms, status)
 end
 
--- ---- waiting for an action -----------------------------------------------------------------------
+-- ---- waiting for an action ----------------------------------------------------------------------
 
--- A file name also matches a path that ends with it, and a file without a line matches all of its lines.
+-- A file name also matches a path that ends with it, and a file without a line matches all of its
+-- lines.
 local function is_at(location, wanted)
   if not wanted:find ":%d+$" then
     location = get_file(location)
@@ -140,7 +144,8 @@ local function is_at(location, wanted)
   return location == wanted or location:sub(-#wanted - 1) == "/" .. wanted
 end
 
--- Returns true if the call was reached through `wanted`. The first line is `at`, which does not count.
+-- Returns true if the call was reached through `wanted`. The first line is `at`, which does not
+-- count.
 local function is_from(action, wanted)
   for i, line in ipairs(actions.list_lines(action)) do
     if i > 1 and is_at(line, wanted) then
@@ -215,7 +220,7 @@ function Trigger:__close()
   local _ <close> = self.subscription
 end
 
--- ---- descriptions --------------------------------------------------------------------------------
+-- ---- descriptions -------------------------------------------------------------------------------
 
 --- Returns true for the calls that moonkeeper makes continually, whatever the scripts do.
 function actions.is_background(action)
@@ -227,8 +232,9 @@ end
 
 local COORDINATION_KINDS = { read = true, write = true, message = true }
 
---- Returns true for the library's bookkeeping: the coordination in its own tasks, the steps of taking a lock
---- or a singleton, whose result is a separate action, and the use of the node's own files.
+--- Returns true for the library's bookkeeping: the coordination in its own tasks, the steps of
+--- taking a lock or a singleton, whose result is a separate action, and the use of the node's own
+--- files.
 function actions.is_internal(action)
   if action.kind == "file" then
     return action.subject:find "^%.mk%-"

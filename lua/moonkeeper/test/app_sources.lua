@@ -1,5 +1,5 @@
--- Finds the scripts and directories that a test names, and prepares the options of local apps, which a node
--- loads from its own configuration.
+-- Finds the scripts and directories that a test names, and prepares the options of local apps,
+-- which a node loads from its own configuration.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.deploy.bundle"
 local expect = require "moonkeeper.test.expect"
@@ -72,7 +72,8 @@ local function inspect_directory(path, name)
   return { path = path, name = name, script = main and directory .. "/" .. main, problem = problem }
 end
 
--- Finds a script or a directory. Without `name`, the app has the same name as under `moonkeeper dev`.
+-- Finds a script or a directory. Without `name`, the app has the same name as under
+-- `moonkeeper dev`.
 ---@return test.Source
 function sources.locate_app(origin, name)
   local path = sources.locate(origin)
@@ -90,8 +91,8 @@ end
 
 -- ---- options of local apps ----------------------------------------------------------------------
 
--- Adds a copy of each relative template, based on a directory. With "tests/", the path "lib/?.lua" becomes
--- "lib/?.lua;tests/lib/?.lua".
+-- Adds a copy of each relative template, based on a directory. With "tests/", the path "lib/?.lua"
+-- becomes "lib/?.lua;tests/lib/?.lua".
 local function extend_lua_path(lua_path, directory)
   local extended = lua_path:gsub("[^;]+", function(template)
     if not template:find "^/" then
@@ -101,8 +102,8 @@ local function extend_lua_path(lua_path, directory)
   return extended
 end
 
--- Returns an item of the option `scripts` as a table that names the main script. An invalid item is left for
--- the driver to reject.
+-- Returns an item of the option `scripts` as a table that names the main script. An invalid item is
+-- left for the driver to reject.
 local function locate_script(script)
   if type(script) == "string" then
     script = { script = script }
@@ -116,12 +117,14 @@ local function locate_script(script)
   end
   local located = copy(script)
   if source.script ~= source.path then
-    located.name = script.name or source.name -- The driver would name the app after its main script.
+    -- The driver would name the app after its main script.
+    located.name = script.name or source.name
   end
   located.script = source.script
   -- If the script was found next to the test file, its modules are also looked for there.
   if source.path ~= script.script and type(script.lua_path) == "string" then
-    local directory = source.path:sub(1, -#script.script - 1) -- "tests/" if "a.lua" is "tests/a.lua"
+    -- "tests/" if "a.lua" is "tests/a.lua"
+    local directory = source.path:sub(1, -#script.script - 1)
     located.lua_path = extend_lua_path(script.lua_path, directory)
   end
   return located
@@ -143,14 +146,14 @@ local function convert_configs(opts, convert)
   return opts
 end
 
---- Returns a copy of the options for the driver, in which references to secrets are replaced by their
---- defaults (settings.lua).
+--- Returns a copy of the options for the driver, in which references to secrets are replaced by
+--- their defaults (settings.lua).
 function sources.substitute_references(opts)
   return convert_configs(opts, app_settings.substitute)
 end
 
---- Returns a copy of the options in which settings files are loaded, and `scripts` are also looked for next
---- to the test file. Invalid options are left for the driver to reject.
+--- Returns a copy of the options in which settings files are loaded, and `scripts` are also looked
+--- for next to the test file. Invalid options are left for the driver to reject.
 function sources.locate_scripts(opts)
   opts = convert_configs(opts, app_settings.from_option)
   if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then

@@ -1,4 +1,5 @@
--- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`.
+-- The cluster methods and faults that deploy apps. They send the same commands as
+-- `moonkeeper apps`.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.test.check"
@@ -49,8 +50,8 @@ local function find_leader(c)
   return c.members[core.request("cluster_leader", c.number, ANY_NODE, READY_LEADER)]
 end
 
--- Like c:run_until, but the time limit starts again after each period without a leader. A fault can take the
--- quorum away for longer than a rollout may take.
+-- Like c:run_until, but the time limit starts again after each period without a leader. A fault can
+-- take the quorum away for longer than a rollout may take.
 local function run_until_with_quorum(c, condition, timeout_ms, message)
   local value
   repeat
@@ -64,7 +65,8 @@ local function run_until_with_quorum(c, condition, timeout_ms, message)
   until value
 end
 
--- Implements c:wait_rollout. Returns the number of the latest version, or nil and an error if it has failed.
+-- Implements c:wait_rollout. Returns the number of the latest version, or nil and an error if it
+-- has failed.
 function apps.wait_rollout(c, name, timeout_ms)
   local latest = c:run_until(function()
     local app = c:query(MACHINE, "history", { name = name })
@@ -81,7 +83,8 @@ end
 
 -- Proposes a deployment until its outcome is known, because nodes may be down.
 local function commit(c, args)
-  -- This is the source of the state machine mk.apps, which must be loaded before it can take a command.
+  -- This is the source of the state machine mk.apps, which must be loaded before it can take a
+  -- command.
   local source = core.request("cluster_prepare_deploy", c.number)
   c.deploy_count = c.deploy_count + 1
   local opts = { idempotency_key = "deploy " .. c.deploy_count }
@@ -100,8 +103,8 @@ local function commit(c, args)
   return result, err
 end
 
--- Commits a deployment, and waits for its rollout unless opts.wait is false. Returns the version, or nil and
--- an error.
+-- Commits a deployment, and waits for its rollout unless opts.wait is false. Returns the version,
+-- or nil and an error.
 local function roll_out(c, args, opts)
   local result, err = commit(c, args)
   if not result then
@@ -152,8 +155,8 @@ local function prepare_deployment(source, origin, opts)
   return deployment, call_or_fail(build_args, source.name, deployment)
 end
 
--- A fault of c:explore can make a correct version fail its trial. Like an operator, the test then tries again
--- when the faults have ended.
+-- A fault of c:explore can make a correct version fail its trial. Like an operator, the test then
+-- tries again when the faults have ended.
 local function roll_out_despite_faults(c, args, opts)
   while true do
     local start_ms = core.now_ms()
@@ -193,8 +196,8 @@ function apps.deploy(c, name, origin, opts)
   return version, err
 end
 
--- Implements c:rollback. This function and the next one forget the last deployment, because a fault would
--- otherwise deploy it again and undo the step.
+-- Implements c:rollback. This function and the next one forget the last deployment, because a fault
+-- would otherwise deploy it again and undo the step.
 function apps.rollback(c, name, version)
   c.deployed[name] = nil
   return c:propose(MACHINE, "rollback", { name = name, version = version })
@@ -205,7 +208,7 @@ function apps.remove(c, name)
   return c:propose(MACHINE, "remove", { name = name, keep = true })
 end
 
--- ---- faults --------------------------------------------------------------------------------------
+-- ---- faults -------------------------------------------------------------------------------------
 
 local function wait_redeployment(c, name, deployment)
   local function has_ended()
@@ -220,8 +223,8 @@ local function wait_redeployment(c, name, deployment)
   run_until_with_quorum(c, has_ended, timeout_ms, "the rollout of " .. name .. " did not end")
 end
 
--- Deploys a new version of each deployed app after change(bundle, name), and waits until the rollouts have
--- ended. Other faults can make them fail, as they could for an operator.
+-- Deploys a new version of each deployed app after change(bundle, name), and waits until the
+-- rollouts have ended. Other faults can make them fail, as they could for an operator.
 local function deploy_again(c, change)
   for _, name in ipairs(names.sorted_keys(c.deployed)) do
     local deployment = c.deployed[name]
@@ -245,7 +248,8 @@ function apps.redeploy(c, node)
   end)
 end
 
--- Returns a node's local apps in the table form of the option `scripts`, with their names and settings.
+-- Returns a node's local apps in the table form of the option `scripts`, with their names and
+-- settings.
 local function list_local_apps(node)
   local list = {}
   for i, script in ipairs(node.apps.scripts or {}) do
@@ -266,8 +270,8 @@ local function change_config(config, changes)
   return config
 end
 
---- Changes the configuration of a node's local apps and of the deployed apps. `settings` has new values by
---- app. Each app also gets a new value for a setting that it cannot see.
+--- Changes the configuration of a node's local apps and of the deployed apps. `settings` has new
+--- values by app. Each app also gets a new value for a setting that it cannot see.
 function apps.reconfigure(c, node, settings)
   local scripts = list_local_apps(node)
   for _, app in ipairs(scripts) do

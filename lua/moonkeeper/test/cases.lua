@@ -55,7 +55,8 @@ local function skip(message)
   error(setmetatable({ message = message }, Skip), 0)
 end
 
--- This function and check_options raise their errors at level 3, which is the caller of the public function.
+-- This function and check_options raise their errors at level 3, which is the caller of the public
+-- function.
 local function checked_modes(modes)
   for _, mode in ipairs(modes) do
     if mode ~= "sim" and mode ~= "real" then
@@ -178,7 +179,8 @@ local function call(fn)
   return report
 end
 
--- Calls body() between the hooks of one group. After a failure or a skip, only its after_each hooks run.
+-- Calls body() between the hooks of one group. After a failure or a skip, only its after_each hooks
+-- run.
 -- Like call(), body() returns a report unless it passes.
 -- Returns the report of the first failure or else of the last skip, or nil.
 local function call_between_hooks(block, body)

@@ -9,8 +9,9 @@ local check = {}
 
 local usage_error = expect.usage_error
 
--- By method, the type of each option. `true` accepts any type. A key with spaces names another table of the
--- same method, such as the result of a mock's function. Error messages begin with the key.
+-- By method, the type of each option. `true` accepts any type. A key with spaces names another
+-- table of the same method, such as the result of a mock's function. Error messages begin with the
+-- key.
 local OPTIONS = {
   crash = { host = "boolean", auto_restart = "boolean" },
   stop = { wait = "boolean" },
@@ -137,7 +138,8 @@ function check.one_of(method, kind, value, known)
   usage_error(("%s: unknown %s '%s'; %s"):format(method, kind, value, hint))
 end
 
--- Returns the number of a node that is given as an object or by its name. Returns any other value unchanged.
+-- Returns the number of a node that is given as an object or by its name. Returns any other value
+-- unchanged.
 function check.node_id(node)
   if type(node) == "string" then
     return tonumber(node:match "^n([1-9]%d*)$") or node
@@ -149,7 +151,8 @@ function check.node_id(node)
   return node
 end
 
--- Returns a copy of a list with the result of node_id for each element. Returns any other value unchanged.
+-- Returns a copy of a list with the result of node_id for each element. Returns any other value
+-- unchanged.
 function check.node_ids(nodes)
   if type(nodes) ~= "table" then
     return nodes

@@ -1,7 +1,9 @@
--- t.cluster: a simulated or real cluster. The methods are thin wrappers around requests to the test driver
--- (src/scenario). Every method except `new` is public, and meta/test.lua declares it with its options.
+-- t.cluster: a simulated or real cluster. The methods are thin wrappers around requests to the test
+-- driver (src/scenario). Every method except `new` is public, and meta/test.lua declares it with
+-- its options.
 --
--- The second result of a method is reserved for an error, so a further value comes third, after a nil.
+-- The second result of a method is reserved for an error, so a further value comes third, after a
+-- nil.
 local core = require "moonkeeper.core"
 local app_methods = require "moonkeeper.test.apps"
 local app_sources = require "moonkeeper.test.app_sources"
@@ -26,7 +28,8 @@ local READY_LEADER <const> = true
 local ANY_LEADER <const> = false
 local SIM_POLL_MS = 1
 local REAL_POLL_MS = 20
--- For estimate_failover_ms: a minimum, and multiples of the stall tolerance and the election timeout.
+-- For estimate_failover_ms: a minimum, and multiples of the stall tolerance and the election
+-- timeout.
 local FAILOVER_MIN_MS = 30000
 local FAILOVER_STALLS = 2
 local FAILOVER_ELECTIONS = 8
@@ -65,8 +68,8 @@ end
 local Cluster = { __name = "cluster" }
 Cluster.__index = Cluster
 
--- These send a request. must and disturb fail the test on any error, and try returns all errors except
--- invalid usage.
+-- These send a request. must and disturb fail the test on any error, and try returns all errors
+-- except invalid usage.
 local must = driver.must
 local try = driver.try
 local disturb = driver.disturb
@@ -125,7 +128,8 @@ function Cluster.new(options, mode)
   return c
 end
 
--- Allows uncaught script errors whose message matches a Lua pattern. Without a pattern, allows all errors.
+-- Allows uncaught script errors whose message matches a Lua pattern. Without a pattern, allows all
+-- errors.
 function Cluster:allow_errors(pattern)
   if pattern ~= nil and type(pattern) ~= "string" then
     usage_error("allow_errors(pattern): pattern must be a string, got " .. type(pattern))
@@ -222,7 +226,8 @@ Cluster.explore = explore.explore
 Cluster.inject = inject.inject
 Cluster.wait_action = inject.wait_action
 
--- Judges the errors of the scripts, and stops the cluster. Checks its invariants unless the test has failed.
+-- Judges the errors of the scripts, and stops the cluster. Checks its invariants unless the test
+-- has failed.
 local function close(c, has_failed)
   if c.closed then
     return
@@ -322,7 +327,8 @@ function Cluster:run_until(pred, timeout_ms, message)
   expect.raise(("timed out after %d ms"):format(math.floor(timeout_ms)), message)
 end
 
--- Validates the options of a method that looks for the leader, and returns the option `among`, or nil.
+-- Validates the options of a method that looks for the leader, and returns the option `among`, or
+-- nil.
 local function check_among(c, method, opts)
   local among = opts and check.options(method, opts).among
   check.known_nodes(c, among or {})
@@ -354,8 +360,9 @@ local function describe_nodes(c)
   return table.concat(lines, "\n")
 end
 
--- Real nodes start at different speeds, and a node that has not heard from the first leader can still replace
--- it. A starting cluster has settled when all running members follow the leader and have started their apps.
+-- Real nodes start at different speeds, and a node that has not heard from the first leader can
+-- still replace it. A starting cluster has settled when all running members follow the leader and
+-- have started their apps.
 local function has_settled(c, leader)
   if not c.is_starting then
     return true
@@ -394,8 +401,8 @@ function Cluster:wait_leader(timeout_ms, opts)
     driver.poll_delay(self, start_ms)
   until core.now_ms() > end_ms
   self.is_starting = false
-  -- A cluster that has not settled in time is no failure, because an app may stay in its main chunk until
-  -- the test takes its next step.
+  -- A cluster that has not settled in time is no failure, because an app may stay in its main chunk
+  -- until the test takes its next step.
   if leader then
     return leader
   end
@@ -417,7 +424,8 @@ local function pick_node(c)
   end
 end
 
--- Fails only after the timeout, so that a test that retries in a loop lets the simulated time advance.
+-- Fails only after the timeout, so that a test that retries in a loop lets the simulated time
+-- advance.
 local function fail_no_node(timeout_ms)
   core.sleep(timeout_ms)
   return nil, core.error("not_leader", "no node is running")
@@ -464,13 +472,14 @@ function Cluster:submit(bytes, opts)
   return nil, err or core.error("not_leader", "there is no leader")
 end
 
--- Returns the number of running nodes that have applied an entry, and the payload that was submitted
--- for the entry.
+-- Returns the number of running nodes that have applied an entry, and the payload that was
+-- submitted for the entry.
 function Cluster:committed(index)
   local count = 0
   local bytes
   for _, node in ipairs(self.members) do
-    -- A node that has applied the entry returns the payload if the test has submitted it, and otherwise true.
+    -- A node that has applied the entry returns the payload if the test has submitted it, and
+    -- otherwise true.
     local applied = core.request("node_control", self.number, node.id, "applied", { index })
     if applied ~= nil and applied ~= core.null then
       count = count + 1
@@ -484,8 +493,8 @@ end
 
 -- Members -----------------------------------------------------------------------------------------
 
--- Sends a membership change to the leader, and updates is_member and is_voter of all nodes. Returns the new
--- member list, or nil and an error.
+-- Sends a membership change to the leader, and updates is_member and is_voter of all nodes. Returns
+-- the new member list, or nil and an error.
 local function change_members(c, method, opts, ...)
   local timeout_ms = get_timeout_ms(opts)
   local leader = c:leader()
@@ -511,7 +520,8 @@ local function change_members(c, method, opts, ...)
   return members
 end
 
--- Starts a spare node if necessary, adds it as a learner, and promotes it unless opts.voter is false.
+-- Starts a spare node if necessary, adds it as a learner, and promotes it unless opts.voter is
+-- false.
 function Cluster:add(id, opts)
   check.options("add", opts)
   local node = self:node(id)

@@ -76,7 +76,8 @@ end
 -- Formats a value in Lua syntax, and abbreviates a long one. Only show_table passes `depth`.
 function diff.show(value, depth)
   if type(value) == "string" then
-    local text = ("%q"):format(value):gsub("\\\n", "\\n") -- %q keeps a line break after its backslash.
+    -- %q keeps a line break after its backslash.
+    local text = ("%q"):format(value):gsub("\\\n", "\\n")
     if #text <= SHOWN_MAX then
       return text
     end
@@ -97,8 +98,8 @@ local function add(found, path, actual, expected)
   end
 end
 
--- Adds the differences between two values to `found`. `seen` has the pairs of tables that have been visited,
--- so that a cycle ends the recursion.
+-- Adds the differences between two values to `found`. `seen` has the pairs of tables that have been
+-- visited, so that a cycle ends the recursion.
 local function walk(found, path, actual, expected, seen)
   if is_same(actual, expected) then
     return

@@ -78,8 +78,8 @@ local function has_prefix(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
--- Returns true if a server could receive a request whose URL begins with `url`. Servers are defined by a
--- prefix too, so either text may be the longer one.
+-- Returns true if a server could receive a request whose URL begins with `url`. Servers are defined
+-- by a prefix too, so either text may be the longer one.
 local function has_server(c, url)
   for prefix, mock in pairs(c.mocks) do
     if mock.kind == "http" then

@@ -1,4 +1,5 @@
--- Classifies the error of a script by its message and traceback. An `event` is a script_errors.Event.
+-- Classifies the error of a script by its message and traceback. An `event` is a
+-- script_errors.Event.
 local error_texts = {}
 
 -- The messages of Lua and of moonkeeper's argument checks for a mistake in the program.
@@ -49,8 +50,9 @@ function error_texts.is_programming_error(event)
   if error_texts.matches_any(event.message, PROGRAMMING_ERRORS) then
     return true
   end
-  -- When a module of the library rejects an argument, it raises an error that begins with its caller's line.
-  -- The raiser is the module that has called error(), which is the second frame of the traceback.
+  -- When a module of the library rejects an argument, it raises an error that begins with its
+  -- caller's line. The raiser is the module that has called error(), which is the second frame of
+  -- the traceback.
   local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%S+)"
   if not raiser or error_texts.matches_any(raiser, FORWARDING_MODULES) then
     return false

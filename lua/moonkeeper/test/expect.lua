@@ -1,4 +1,5 @@
--- Test assertions and failure reports. A failure names the line of the test, and never one of the framework.
+-- Test assertions and failure reports. A failure names the line of the test, and never one of the
+-- framework.
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
 
@@ -145,8 +146,9 @@ local function catch(usage, fn, message)
   return err
 end
 
--- Asserts that fn raises an error, and returns it. If `expected` is a string, it must equal the text of the
--- error, with or without the leading location. Any other value except nil is compared with the error itself.
+-- Asserts that fn raises an error, and returns it. If `expected` is a string, it must equal the
+-- text of the error, with or without the leading location. Any other value except nil is compared
+-- with the error itself.
 function expect.has_error(fn, expected, message)
   local err = catch("has_error(fn, expected)", fn, message)
   if type(expected) == "string" and tostring(err) ~= expected then

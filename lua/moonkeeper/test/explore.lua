@@ -2,15 +2,16 @@
 --
 -- A schedule is a list of faults, and an interval is the time that one call of c:explore covers.
 --
--- `moonkeeper test` first runs a test without a schedule. c:explore then only waits, and requests a search
--- (explore/search.lua). The search runs the test again with many schedules. In each of those runs, c:explore
--- injects the faults of the schedule and reports what the scripts did.
+-- `moonkeeper test` first runs a test without a schedule. c:explore then only waits, and requests a
+-- search (explore/search.lua). The search runs the test again with many schedules. In each of those
+-- runs, c:explore injects the faults of the schedule and reports what the scripts did.
 --
--- Runs with the same seed are identical until their first fault. One process, the trunk, can therefore arm
--- several schedules, and branch off a process for each when its first fault is due (src/scenario/branches.h).
+-- Runs with the same seed are identical until their first fault. One process, the trunk, can
+-- therefore arm several schedules, and branch off a process for each when its first fault is due
+-- (src/scenario/branches.h).
 --
--- A trunk calls the schedules that it has armed candidates. A branch keeps one candidate and drops the rest.
--- A hit is a fault that has actually occurred. explore/survey.lua defines sites.
+-- A trunk calls the schedules that it has armed candidates. A branch keeps one candidate and drops
+-- the rest. A hit is a fault that has actually occurred. explore/survey.lua defines sites.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local cases = require "moonkeeper.test.cases"
@@ -29,7 +30,8 @@ local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS = 480
 local DEFAULT_MAX_FAULTS = 4
--- The longest permitted fault lasts at least these multiples of c.failover_ms and of each monitor's limit.
+-- The longest permitted fault lasts at least these multiples of c.failover_ms and of each monitor's
+-- limit.
 local FAULT_FAILOVERS = 2
 local FAULT_MONITOR_LIMITS = 3
 local REACTION_MS = 1000 -- the time that the scripts get after the last fault ends
@@ -73,7 +75,8 @@ local explore = {}
 local candidates
 ---@type explore.Interval[]
 local intervals = core.array {}
--- The findings (explore/findings.lua). script_errors and monitor add to these lists while the test runs.
+-- The findings (explore/findings.lua). script_errors and monitor add to these lists while the test
+-- runs.
 local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
 local function check_options(opts)
@@ -132,8 +135,8 @@ local function new_interval(c, opts)
   }
 end
 
--- Replaces the report that the search will receive. A failure can end the process at any time, so the report
--- is sent whenever it has grown.
+-- Replaces the report that the search will receive. A failure can end the process at any time, so
+-- the report is sent whenever it has grown.
 local function send_report()
   core.notify("scenario_exploration", { intervals = intervals, findings = found })
 end
@@ -146,7 +149,8 @@ end
 
 -- Called when a fault of the candidate is due. Returns true in the process that injects it.
 local function take(candidate)
-  -- In a trunk, this request returns twice, like fork(): true in the new branch, and false in the trunk.
+  -- In a trunk, this request returns twice, like fork(): true in the new branch, and false in the
+  -- trunk.
   if not core.request("scenario_branch", candidate.index) then
     return false
   end
@@ -199,8 +203,8 @@ local function describe_hits(injections)
   return hits
 end
 
--- Runs the interval with the faults of the schedule, and adds `hits` and the survey to it. Returns when the
--- faults have ended and the scripts have stopped raising errors.
+-- Runs the interval with the faults of the schedule, and adds `hits` and the survey to it. Returns
+-- when the faults have ended and the scripts have stopped raising errors.
 local function run_with_faults(c, interval)
   local survey = new_survey(c)
   fault_log.follow(c)
@@ -224,7 +228,8 @@ local function run_with_faults(c, interval)
   interval.hits = describe_hits(candidates[1].injections)
   survey:complete(interval)
   send_report()
-  -- The scripts must get to act on the last fault, such as a slow reply, before the test examines them.
+  -- The scripts must get to act on the last fault, such as a slow reply, before the test examines
+  -- them.
   local _, ended_ms = fault_log.get_latest_times(c)
   if interval.hits[1] then
     core.sleep_until(ended_ms + REACTION_MS)
@@ -250,7 +255,8 @@ local function settle(c, timeout_ms)
   c:wait_leader(timeout_ms)
 end
 
---- Prepares a new cluster, so that faults can also hit the calls that are pending when an interval begins.
+--- Prepares a new cluster, so that faults can also hit the calls that are pending when an interval
+--- begins.
 function explore.prepare(c)
   if candidates then
     actions.observe(c)
@@ -260,7 +266,8 @@ function explore.prepare(c)
   end
 end
 
--- Implements c:explore. Runs one interval, and then waits for the monitored work and the cluster to recover.
+-- Implements c:explore. Runs one interval, and then waits for the monitored work and the cluster to
+-- recover.
 function explore.explore(c, opts)
   check_options(opts)
   apps.check_settings(c, "explore", opts.settings)
@@ -289,8 +296,8 @@ local function is_replay()
   return core.config().is_search == false
 end
 
---- Adds the findings to the report of a test. Fails a replay that passed without one of its faults, because
---- that would look like a corrected bug.
+--- Adds the findings to the report of a test. Fails a replay that passed without one of its faults,
+--- because that would look like a corrected bug.
 function explore.amend(report)
   report.notes = findings.describe(found)
   if #intervals > 0 and report.notes ~= "" then

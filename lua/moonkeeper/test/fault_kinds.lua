@@ -1,10 +1,10 @@
--- Declares the faults of c:inject and c:explore. faults.lua causes them. The planner also loads this module,
--- in a plain Lua state, so it must not require any other.
+-- Declares the faults of c:inject and c:explore. faults.lua causes them. The planner also loads
+-- this module, in a plain Lua state, so it must not require any other.
 --
 -- A fault affects either a node, and has a `layer`, or one call, and has a `call`.
 --
--- A layer is the aspect of a node that the fault occupies, such as its process or its network. actions.lua
--- describes the points of an action.
+-- A layer is the aspect of a node that the fault occupies, such as its process or its network.
+-- actions.lua describes the points of an action.
 
 ---@class test.FaultKind
 ---@field verb string What happened, for reports.
@@ -12,8 +12,8 @@
 ---@field layer string? Two faults of one layer never affect a node at the same time.
 ---@field call string? The name of a call_fault_kind (src/sim/script_actions.h).
 ---@field can_hit (fun(action: test.Action?, mock: test.Mock?): any)? For a fault of a dependency, returns
----  whether it is possible. `mock` is nil for a call to moonkeeper itself. `action` can be nil only for a
----  kind with a `layer`.
+---  whether it is possible. `mock` is nil for a call to moonkeeper itself. `action` can be nil only
+---  for a kind with a `layer`.
 ---@field options table<string, true>? The optional fields of t.Fault that this kind accepts.
 ---@field weights table<string, number> How often the planner aims the fault at each point of an action. The
 ---  weight `idle` is for aiming it at a mock regardless of any call.
@@ -47,8 +47,8 @@ local function is_request(action)
   return action.call == "send" and action.mock
 end
 
--- Returns true if a mock can be slow or hang. Files cannot, and a program that runs until it is stopped looks
--- the same whether it hangs or not.
+-- Returns true if a mock can be slow or hang. Files cannot, and a program that runs until it is
+-- stopped looks the same whether it hangs or not.
 local function can_stall(_, mock)
   return mock and mock.kind ~= "file" and not mock.is_endless
 end

@@ -1,17 +1,20 @@
--- Describes the aimed faults of a test, the actions around them and the last actions, for the failure report.
+-- Describes the aimed faults of a test, the actions around them and the last actions, for the
+-- failure report.
 --
--- The actions around the beginning or the end of a fault go to the list `shown`, where they stay. All others
--- pass through the short list `recent`, which ends the report. Other modules also ask this log which faults
--- were active at some time.
+-- The actions around the beginning or the end of a fault go to the list `shown`, where they stay.
+-- All others pass through the short list `recent`, which ends the report. Other modules also ask
+-- this log which faults were active at some time.
 --
--- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
+-- The driver receives the text whenever it changes, because a violated invariant ends the test at
+-- once.
 --
 -- The aimed faults are the faults that c:inject and c:explore cause.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
 
--- The numbers of actions that are shown before and after a fault begins or is healed, and at the end.
+-- The numbers of actions that are shown before and after a fault begins or is healed, and at the
+-- end.
 local ACTIONS_BEFORE = 3
 local ACTIONS_AFTER = 6
 local ACTIONS_LAST = 8
@@ -41,7 +44,8 @@ fault_log.entries = {}
 ---@field text string? The formatted line, or nil if it has changed.
 
 local followed = {} -- by cluster, the result of actions.listen
-local shown = {} -- the lines of the report: each is a fault_log.Line, or a string for an event or a gap
+-- the lines of the report: each is a fault_log.Line, or a string for an event or a gap
+local shown = {}
 local recent = {} -- the last actions, which are not in `shown`
 local has_gap = false -- whether an action lies between `shown` and `recent`
 local actions_to_show = 0 -- number of further actions to show
@@ -76,8 +80,8 @@ local function describe_victim(entry)
   return entry.kind.hits_all and "all nodes" or tostring(entry.node)
 end
 
--- Returns a text such as "n1 crashed after kv set a returned (pay.lua:8), for 2 s". A kind with `call`
--- affects a single call, and any other affects a node.
+-- Returns a text such as "n1 crashed after kv set a returned (pay.lua:8), for 2 s". A kind with
+-- `call` affects a single call, and any other affects a node.
 local function describe_fault(entry)
   local fault = entry.fault
   local kind = entry.kind
@@ -140,8 +144,8 @@ local function format_lines(items)
   return table.concat(lines)
 end
 
--- Sends the report to the driver, once there has been a fault. This runs for almost every action, so the
--- texts are cached.
+-- Sends the report to the driver, once there has been a fault. This runs for almost every action,
+-- so the texts are cached.
 local function publish()
   if not fault_log.entries[1] then
     return
@@ -159,8 +163,8 @@ local function format_entries()
   return format_lines(lines)
 end
 
--- Adds a line that stays in the report, together with the actions just before and after it. Each change of
--- the entries is such an event, so their text is renewed here too.
+-- Adds a line that stays in the report, together with the actions just before and after it. Each
+-- change of the entries is such an event, so their text is renewed here too.
 local function show_event(text)
   if has_gap or #recent > ACTIONS_BEFORE then
     table.insert(shown, GAP)
@@ -177,7 +181,8 @@ local function show_event(text)
 end
 
 local function add_line(action, failure)
-  -- An entry may refer to the same action, and must not show the error, so the line is a separate table.
+  -- An entry may refer to the same action, and must not show the error, so the line is a separate
+  -- table.
   local line = setmetatable({ error = failure }, { __index = action })
   if actions_to_show > 0 then
     actions_to_show = actions_to_show - 1
@@ -193,7 +198,8 @@ local function add_line(action, failure)
   publish()
 end
 
--- Sets a field of a line in `shown` or `recent`, and discards the cached texts that contain the line.
+-- Sets a field of a line in `shown` or `recent`, and discards the cached texts that contain the
+-- line.
 local function update_line(line, list, field, value)
   if rawget(line, field) == value then
     return
@@ -206,8 +212,8 @@ local function update_line(line, list, field, value)
   publish()
 end
 
--- A call is listed when it is made. When it returns, its error is added to that line, or to a new line if
--- the call is not listed.
+-- A call is listed when it is made. When it returns, its error is added to that line, or to a new
+-- line if the call is not listed.
 local function record_error(action, failure)
   for _, list in ipairs { recent, shown } do
     for i = #list, 1, -1 do
@@ -219,7 +225,8 @@ local function record_error(action, failure)
   add_line(action, failure)
 end
 
--- Polling would fill the report, so a call that repeats the previous line is only noted on that line.
+-- Polling would fill the report, so a call that repeats the previous line is only noted on that
+-- line.
 -- Returns false if the call needs a separate line.
 local function merge_repetition(action)
   local list = recent[1] and recent or shown

@@ -1,5 +1,5 @@
--- Validates the faults and the filters of actions that a test passes to inject.lua. Each find_ function
--- returns an error message, or nil.
+-- Validates the faults and the filters of actions that a test passes to inject.lua. Each find_
+-- function returns an error message, or nil.
 local faults = require "moonkeeper.test.faults"
 local KINDS = require "moonkeeper.test.fault_kinds"
 local names = require "moonkeeper.util.names"

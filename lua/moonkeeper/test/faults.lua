@@ -1,7 +1,8 @@
--- Causes and heals the faults that fault_kinds.lua declares. inject.lua decides when and where they occur.
+-- Causes and heals the faults that fault_kinds.lua declares. inject.lua decides when and where they
+-- occur.
 --
--- A fault either spoils a single call (hit_call), or affects nodes until it is healed, that is, undone
--- (hit_node). `c` is always the test cluster.
+-- A fault either spoils a single call (hit_call), or affects nodes until it is healed, that is,
+-- undone (hit_node). `c` is always the test cluster.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local core = require "moonkeeper.core"
@@ -15,14 +16,16 @@ local START_DRAIN <const> = true
 local END_DRAIN <const> = false
 local HTTP_ERROR_MIN = 400
 local EXIT_CODE_MAX = 255
-local SLOW_REPLY_PERCENT = 95 -- the default delay of a slow reply, relative to the timeout of the call
+-- the default delay of a slow reply, relative to the timeout of the call
+local SLOW_REPLY_PERCENT = 95
 local DEFAULT_STATUS = { http = 503, program = 1 }
 -- A failure takes this long, so that a loop that retries without a pause remains cheap to simulate.
 local FAILURE_MS = 100
 
 local faults = { DEFAULT_FOR_MS = 1000 }
 
---- NAMES lists all kinds, and DEFAULT_NAMES the kinds that c:explore uses by default. Both are sorted.
+--- NAMES lists all kinds, and DEFAULT_NAMES the kinds that c:explore uses by default. Both are
+--- sorted.
 faults.NAMES = names.sorted_keys(KINDS)
 faults.DEFAULT_NAMES = {}
 for _, name in ipairs(faults.NAMES) do
@@ -44,7 +47,7 @@ function faults.list_victims(c, node, fault)
   return KINDS[fault.fault].hits_all and c.members or { node }
 end
 
--- ---- calls ---------------------------------------------------------------------------------------
+-- ---- calls --------------------------------------------------------------------------------------
 
 -- `status` is positive (see inject.lua), so any valid exit code is an error.
 local function is_error_status(action, status)
@@ -56,7 +59,8 @@ local function is_error_status(action, status)
   return true
 end
 
--- Makes the simulator spoil a call that is about to be sent. `effect` says how, such as "refuse" or "slow".
+-- Makes the simulator spoil a call that is about to be sent. `effect` says how, such as "refuse" or
+-- "slow".
 local function alter_call(c, action, effect, delay_ms, status)
   if status and not is_error_status(action, status) then
     expect.raise(
@@ -83,13 +87,13 @@ function faults.hit_call(c, fault, action)
   return delay_ms
 end
 
--- ---- nodes ---------------------------------------------------------------------------------------
+-- ---- nodes --------------------------------------------------------------------------------------
 
---- By name, function(c, node, fault, hold, action) causes a fault, waits in hold(label), and heals it. The
---- label marks the period on the report page. `action` is the trigger, if there is one.
+--- By name, function(c, node, fault, hold, action) causes a fault, waits in hold(label), and heals
+--- it. The label marks the period on the report page. `action` is the trigger, if there is one.
 ---
---- The test may stop and start nodes at the same time, so a node can already be in the state that a fault
---- needs. The functions therefore ignore the errors "not_found" and "exists".
+--- The test may stop and start nodes at the same time, so a node can already be in the state that a
+--- fault needs. The functions therefore ignore the errors "not_found" and "exists".
 local hit_node = {}
 faults.hit_node = hit_node
 
@@ -162,9 +166,10 @@ function hit_node.clock_step(c, node, fault, hold)
   step_wall_clock(c, node, -fault.by_ms)
 end
 
--- ---- operators -----------------------------------------------------------------------------------
+-- ---- operators ----------------------------------------------------------------------------------
 
--- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
+-- A leader passes its leadership on, and any other node receives it. As in production, this can
+-- fail.
 function hit_node.transfer(c, node)
   if c:leader() == node then
     c:transfer()
@@ -194,9 +199,10 @@ function hit_node.move(c, node)
   maintenance.move_singletons(c, node)
 end
 
--- ---- broken hosts --------------------------------------------------------------------------------
+-- ---- broken hosts -------------------------------------------------------------------------------
 
--- Chooses how one call to a broken mock fails. A hanging program exits when the fault ends, in remaining_ms.
+-- Chooses how one call to a broken mock fails. A hanging program exits when the fault ends, in
+-- remaining_ms.
 local function break_call(c, fault, action, remaining_ms)
   local is_hang = fault.fault == "host_hang"
   local is_datagram = action.kind == "socket" and not action.is_stream
@@ -212,8 +218,8 @@ local function break_call(c, fault, action, remaining_ms)
   end
 end
 
--- Makes each call of the victims to one mock fail or hang. A failing mock also ends its running programs and
--- its open connections.
+-- Makes each call of the victims to one mock fail or hang. A failing mock also ends its running
+-- programs and its open connections.
 local function break_mock(c, node, fault, hold, trigger)
   local name = fault.mock or trigger.mock
   local until_ms = core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
@@ -226,8 +232,8 @@ local function break_mock(c, node, fault, hold, trigger)
     end
   end
   local _ <close> = actions.listen(c, on_action)
-  -- The listener was added too late for the call that has triggered the fault. Without a delay, no time has
-  -- passed since then, so that call can still be hit.
+  -- The listener was added too late for the call that has triggered the fault. Without a delay, no
+  -- time has passed since then, so that call can still be hit.
   if trigger and not fault.delay_ms then
     on_action(trigger)
   end

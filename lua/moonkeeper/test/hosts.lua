@@ -8,14 +8,15 @@ local NO_DELAY <const> = 0
 local Hosts = { __name = "hosts" }
 Hosts.__index = Hosts
 
--- Both models define the program `sh`. The later definition, from the systemd model, takes effect, and passes
--- the announcements of addresses on to the network.
+-- Both models define the program `sh`. The later definition, from the systemd model, takes effect,
+-- and passes the announcements of addresses on to the network.
 function Hosts.attach(c)
   local network = Network.attach(c)
   return setmetatable({ c = c, network = network, systemd = Systemd.attach(c, network) }, Hosts)
 end
 
--- Returns the IDs of the nodes that have an address or run a unit. A suffix such as "/24" is ignored.
+-- Returns the IDs of the nodes that have an address or run a unit. A suffix such as "/24" is
+-- ignored.
 function Hosts:holders(name)
   return self.network:list_holders((name:gsub("/%d+$", "")))
 end

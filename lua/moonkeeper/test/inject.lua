@@ -1,17 +1,18 @@
 -- c:inject and c:wait_action: faults that are aimed at the actions of scripts.
 --
--- A fault is aimed if it has a filter that selects an action. Otherwise it is due at once, or after delay_ms.
--- An injection has these states:
+-- A fault is aimed if it has a filter that selects an action. Otherwise it is due at once, or after
+-- delay_ms. An injection has these states:
 --
 --   armed     It waits for its action. Disarming it leads directly to "finished".
 --   active    The fault is in effect.
 --   finished  The fault is healed, or will never occur.
 --
--- Each injection has a task that waits for the action, causes the fault, waits for its end and heals
--- (undoes) it. The entry of the fault in KINDS selects one of two paths:
+-- Each injection has a task that waits for the action, causes the fault, waits for its end and
+-- heals (undoes) it. The entry of the fault in KINDS selects one of two paths:
 --
 --   kind.call   The fault spoils the one call that has triggered it (try_hit_call).
---   kind.layer  The fault occupies an aspect of a node, such as its process or network (try_hit_node).
+--   kind.layer  The fault occupies an aspect of a node, such as its process or network
+--               (try_hit_node).
 --
 -- The actor is the node that performs the action. For triggers, see actions.lua.
 local actions = require "moonkeeper.test.actions"
@@ -31,7 +32,7 @@ local MARK_END <const> = false
 
 local inject = {}
 
--- ---- injections ----------------------------------------------------------------------------------
+-- ---- injections ---------------------------------------------------------------------------------
 
 ---@class test.Injection
 ---@field cluster test.Cluster
@@ -50,8 +51,8 @@ local function get_next_member(c, node)
   return c.members[node.id % c.n + 1]
 end
 
--- Returns the node that a fault hits, or nil if there is none at the moment. Without an action, the leader
--- takes the place of the actor.
+-- Returns the node that a fault hits, or nil if there is none at the moment. Without an action, the
+-- leader takes the place of the actor.
 local function find_target(c, fault, action)
   if c.members[fault.target] then
     return c.members[fault.target]
@@ -79,7 +80,8 @@ local function activate(self, node, action)
   self.entry = fault_log.add(self.fault, node, action, self.schedule ~= nil)
 end
 
--- The option `faults` of a mock applies only to c:explore, so that a test can still aim any fault at it.
+-- The option `faults` of a mock applies only to c:explore, so that a test can still aim any fault
+-- at it.
 ---@param self test.Injection
 local function can_hit_dependency(self, kind, action)
   local mock = self.cluster.mocks[self.fault.mock or action.mock]
@@ -89,8 +91,8 @@ local function can_hit_dependency(self, kind, action)
   return not self.schedule or faults.is_allowed(self.fault.fault, mock)
 end
 
--- Spoils a call, and returns true once the fault has ended. Returns false at once if the fault does not apply
--- to the call, or if the call already has one.
+-- Spoils a call, and returns true once the fault has ended. Returns false at once if the fault does
+-- not apply to the call, or if the call already has one.
 ---@param self test.Injection
 local function try_hit_call(self, kind, action)
   if action.has_fault or not can_hit_dependency(self, kind, action) then
@@ -129,7 +131,8 @@ local function wait_for_healing_time(self, heal_trigger, label)
   mark_victims(self, label, MARK_END)
 end
 
--- Returns the target unless it is down. A fault that hits all nodes needs one only for its entry in the log.
+-- Returns the target unless it is down. A fault that hits all nodes needs one only for its entry in
+-- the log.
 local function choose_node(c, fault, action)
   if KINDS[fault.fault].hits_all then
     return c.members[action and action.node or 1]
@@ -141,8 +144,8 @@ local function choose_node(c, fault, action)
   return nil
 end
 
--- Marks the layer of a fault as busy on all of its victims, and returns the keys in `busy`. Returns nil, and
--- marks nothing, if one of them is taken. Each mock is a separate layer.
+-- Marks the layer of a fault as busy on all of its victims, and returns the keys in `busy`. Returns
+-- nil, and marks nothing, if one of them is taken. Each mock is a separate layer.
 local function occupy_layer(c, node, fault, action)
   local kind = KINDS[fault.fault]
   local mock
@@ -162,8 +165,8 @@ local function occupy_layer(c, node, fault, action)
   return keys
 end
 
--- Causes a fault of a node, and returns true once it is healed. Returns false at once if the target does not
--- exist, is down, or already has a fault of this layer.
+-- Causes a fault of a node, and returns true once it is healed. Returns false at once if the target
+-- does not exist, is down, or already has a fault of this layer.
 ---@param self test.Injection
 local function try_hit_node(self, kind, action, heal_trigger)
   local c = self.cluster
@@ -191,8 +194,8 @@ local function try_hit_node(self, kind, action, heal_trigger)
   return true
 end
 
--- Waits until the fault is due, causes it and heals it. `trigger` is nil unless the fault is aimed, and
--- `heal_trigger` is nil without heal_at.
+-- Waits until the fault is due, causes it and heals it. `trigger` is nil unless the fault is aimed,
+-- and `heal_trigger` is nil without heal_at.
 ---@param self test.Injection
 local function cause_fault(self, trigger, heal_trigger)
   local fault = self.fault
@@ -203,7 +206,8 @@ local function cause_fault(self, trigger, heal_trigger)
     if fault.delay_ms then
       core.sleep(fault.delay_ms)
     end
-    -- An exploration may fork here. take() returns true only in the process that is to have this fault.
+    -- An exploration may fork here. take() returns true only in the process that is to have this
+    -- fault.
     if self.schedule and not self.schedule:take() then
       return
     end
@@ -215,8 +219,8 @@ local function cause_fault(self, trigger, heal_trigger)
   until has_hit or not trigger
 end
 
--- The task of an injection, which owns both triggers. Closing the cluster makes its requests fail, so errors
--- are ignored from then on.
+-- The task of an injection, which owns both triggers. Closing the cluster makes its requests fail,
+-- so errors are ignored from then on.
 ---@param self test.Injection
 local function run_injection(self, trigger, heal_trigger)
   local _ <close> = trigger
@@ -235,8 +239,8 @@ local function run_injection(self, trigger, heal_trigger)
   end
 end
 
---- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any. The fault then occurs
---- only if schedule:take() returns true when it is due.
+--- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any. The fault then
+--- occurs only if schedule:take() returns true when it is due.
 function inject.arm(c, fault, schedule)
   local usage = schedule and "--schedule" or "inject"
   local err = fault_options.find_fault_error(c, fault)
@@ -290,7 +294,7 @@ function Injection:wait(timeout_ms)
   return self.entry.node
 end
 
--- ---- cluster methods -----------------------------------------------------------------------------
+-- ---- cluster methods ----------------------------------------------------------------------------
 
 local function require_simulation(c, method)
   if c.mode ~= "sim" then

@@ -1,10 +1,13 @@
--- The cluster methods that check common invariants of scripts. They examine what the mock programs and
--- servers observed, and do not rely on the script's own records. See meta/test.lua for their options.
+-- The cluster methods that check common invariants of scripts. They examine what the mock programs
+-- and servers observed, and do not rely on the script's own records. See meta/test.lua for their
+-- options.
 --
--- Here, a run is one execution of a mock program. Each check selects runs or HTTP requests, groups them by
--- the result of the option `key`, and examines each group separately. It returns what it has selected.
+-- Here, a run is one execution of a mock program. Each check selects runs or HTTP requests, groups
+-- them by the result of the option `key`, and examines each group separately. It returns what it
+-- has selected.
 --
--- A check that selects nothing passes. The runner fails the test if that happens in all of its runs.
+-- A check that selects nothing passes. The runner fails the test if that happens in all of its
+-- runs.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
@@ -20,8 +23,8 @@ local format_time = effect_kinds.format_time
 
 local invariants = {}
 
--- By name, { where, unmatched } for each check of the test. `unmatched` says why the check has selected
--- nothing, and is nil once it has selected something.
+-- By name, { where, unmatched } for each check of the test. `unmatched` says why the check has
+-- selected nothing, and is nil once it has selected something.
 local checks = {}
 
 -- Returns a headline with one indented line per detail.
@@ -52,8 +55,8 @@ local function describe_unmatched(c, selection, opts)
   return text .. "\nIf that is expected, pass allow_empty = true."
 end
 
---- Records that a check has matched, or else why it has not. The test fails with that message unless the
---- check matches in some run.
+--- Records that a check has matched, or else why it has not. The test fails with that message
+--- unless the check matches in some run.
 ---@param message string? Nil for a match.
 function invariants.record(name, where, message)
   if not message or not checks[name] then
@@ -61,8 +64,8 @@ function invariants.record(name, where, message)
   end
 end
 
--- Records in `checks` whether a check has selected anything. A line of the test can check several subjects
--- with several filters, so the name includes both.
+-- Records in `checks` whether a check has selected anything. A line of the test can check several
+-- subjects with several filters, so the name includes both.
 local function record_match(c, selection, opts)
   local where = expect.location() or ""
   local filter = opts.where and core.locate(opts.where)
@@ -83,8 +86,8 @@ function invariants.encode_checks()
   return core.msgpack.encode(list)
 end
 
--- Validates the options, and returns { method, kind, subject, effects } with the effects in time order. Also
--- records whether there were any.
+-- Validates the options, and returns { method, kind, subject, effects } with the effects in time
+-- order. Also records whether there were any.
 local function select_effects(c, method, opts)
   opts = check.options(method, opts) or {}
   if (opts.program == nil) == (opts.url == nil) then
@@ -110,7 +113,8 @@ local function select_effects(c, method, opts)
   return selection
 end
 
--- A missing key is an error, because ignoring the effect would let a misspelled field pass the check.
+-- A missing key is an error, because ignoring the effect would let a misspelled field pass the
+-- check.
 local function key_of(selection, get_key, effect)
   local value = get_key(effect)
   if type(value) ~= "string" and type(value) ~= "number" then
@@ -239,8 +243,9 @@ local function environment_token(run)
   return run.env.MOONKEEPER_FENCE
 end
 
--- Groups runs by the sequence that their tokens come from. Each lock, singleton and piece of leader-only work
--- has its own sequence, and the kv keys of all of its holders are in one directory, which identifies it.
+-- Groups runs by the sequence that their tokens come from. Each lock, singleton and piece of
+-- leader-only work has its own sequence, and the kv keys of all of its holders are in one
+-- directory, which identifies it.
 local function environment_key(run)
   local fence_key = run.env.MOONKEEPER_FENCE_KEY or ""
   return fence_key:match "^(.*)/" or ""

@@ -42,8 +42,9 @@ local function run_isolated(fn, ...)
   return core.spawn(fn, ...):join()
 end
 
--- The first error of a task that the test has started with mk.task.spawn_daemon. Such a task has no parent to
--- which its error could propagate. It is expected to fail if its cluster is closed under it.
+-- The first error of a task that the test has started with mk.task.spawn_daemon. Such a task has no
+-- parent to which its error could propagate. It is expected to fail if its cluster is closed under
+-- it.
 local daemon_error
 local function note_daemon_error(event)
   if not daemon_error and not script_errors.is_due_to_close(event.message) then
@@ -80,7 +81,8 @@ local function run_case(case)
     core.join_children()
   end)
   local _, err = child:join()
-  -- The error of another task replaces the report, unless that already names a line that has failed.
+  -- The error of another task replaces the report, unless that already names a line that has
+  -- failed.
   local has_located_failure = report and report.outcome == "failed" and report.where
   if (core.failed(child) or daemon_error) and not has_located_failure then
     report = expect.describe(err or daemon_error)

@@ -1,5 +1,5 @@
--- The cluster methods and faults that label and drain nodes and move singletons. They write the same records
--- as the subcommands.
+-- The cluster methods and faults that label and drain nodes and move singletons. They write the
+-- same records as the subcommands.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local drain = require "moonkeeper.work.drain"
@@ -7,7 +7,8 @@ local expect = require "moonkeeper.test.expect"
 
 local NOT_DRAINING <const> = false
 local POLL_MS = 100
-local NODES_PER_POLL = 6 -- A check of a drain asks every node, so it is less frequent in a large cluster.
+-- A check of a drain asks every node, so it is less frequent in a large cluster.
+local NODES_PER_POLL = 6
 local DRAIN_FAILOVERS = 2 -- the default time limit of a drain, in multiples of c.failover_ms
 
 local maintenance = {}
@@ -50,7 +51,8 @@ function maintenance.undrain(c, id)
 end
 
 -- Returns the reasons why the drain of a node is not complete, and whether it has failed.
--- This function only collects the state of all members. `check`, a result of drain.new_check, judges it.
+-- This function only collects the state of all members. `check`, a result of drain.new_check,
+-- judges it.
 local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
@@ -68,7 +70,8 @@ local function find_obstacles(c, name, check)
     if not record then
       return { "the drain records cannot be read" }
     end
-    local is_draining = record.value and record.value.state -- The record of an undrain has no state.
+    -- The record of an undrain has no state.
+    local is_draining = record.value and record.value.state
     if is_draining then
       cluster.draining[member.id] = true
     end
@@ -87,8 +90,8 @@ local function find_obstacles(c, name, check)
   return check:find_obstacles(cluster, drained, core.now_ms())
 end
 
--- A drain has two steps. Each writes a control record, and then waits until no obstacle remains. The first
--- record starts the drain, and the second one marks it as complete.
+-- A drain has two steps. Each writes a control record, and then waits until no obstacle remains.
+-- The first record starts the drain, and the second one marks it as complete.
 function maintenance.drain(c, id, timeout_ms)
   local name = name_of(c, id)
   local until_ms = core.now_ms() + (timeout_ms or DRAIN_FAILOVERS * c.failover_ms)
@@ -123,13 +126,13 @@ function maintenance.drain(c, id, timeout_ms)
   end
 end
 
--- ---- faults --------------------------------------------------------------------------------------
+-- ---- faults -------------------------------------------------------------------------------------
 
 --- Starts or ends a drain, and waits only until the record is committed.
 function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
-  -- All attempts share one key, so that an attempt that has timed out cannot take effect after the opposite
-  -- command.
+  -- All attempts share one key, so that an attempt that has timed out cannot take effect after the
+  -- opposite command.
   local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
   while not write_drain(c, name, drain.record(name, is_draining), opts) do
     core.sleep(POLL_MS)

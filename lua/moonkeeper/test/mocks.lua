@@ -1,7 +1,7 @@
 -- Keeps track of the mock programs and servers of a test, and runs their functions.
 --
--- A mock is a simulated dependency of the scripts. The driver (src/scenario) reports each call to a mock as
--- { handler ID, number of the call, node ID, input }.
+-- A mock is a simulated dependency of the scripts. The driver (src/scenario) reports each call to a
+-- mock as { handler ID, number of the call, node ID, input }.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
@@ -17,7 +17,8 @@ local mocks = {}
 
 local handlers = {} -- { cluster, fn, is_inline } by ID
 
--- Validates the option `faults` of a mock. The faults of dependencies are the kinds that have can_hit.
+-- Validates the option `faults` of a mock. The faults of dependencies are the kinds that have
+-- can_hit.
 local function check_faults(name, faults)
   local known = {}
   for _, fault in ipairs(names.sorted_keys(KINDS)) do
@@ -30,7 +31,8 @@ local function check_faults(name, faults)
   end
 end
 
---- Adds a mock to c.mocks. If the test redefines a mock without the option `faults`, the earlier list stays.
+--- Adds a mock to c.mocks. If the test redefines a mock without the option `faults`, the earlier
+--- list stays.
 ---@return test.Mock
 function mocks.declare(c, name, kind, faults)
   local mock = c.mocks[name] or { kind = kind }
@@ -63,7 +65,8 @@ function mocks.is_program(c, name)
   return mock ~= nil and mock.kind == "program"
 end
 
--- Registers fn(node, input, number) and returns the ID by which the test driver refers to the function.
+-- Registers fn(node, input, number) and returns the ID by which the test driver refers to the
+-- function.
 function mocks.register(c, fn)
   handlers[#handlers + 1] = { cluster = c, fn = fn }
   return #handlers
@@ -76,8 +79,8 @@ function mocks.register_inline(c, fn)
   return id
 end
 
--- If a cluster is closed while a handler is waiting, the handler's remaining requests fail. Such errors
--- are ignored.
+-- If a cluster is closed while a handler is waiting, the handler's remaining requests fail. Such
+-- errors are ignored.
 local function run_handler(id, number, node_id, input)
   local c = handlers[id].cluster
   local ok, err = pcall(handlers[id].fn, c:node(node_id), input, number)
@@ -86,8 +89,8 @@ local function run_handler(id, number, node_id, input)
   end
 end
 
--- Runs each call to a mock as a task in the enclosing scope, so that an error fails the test. Does not
--- return.
+-- Runs each call to a mock as a task in the enclosing scope, so that an error fails the test. Does
+-- not return.
 function mocks.serve()
   while true do
     for _, call in ipairs(assert(core.request "mock_calls")) do

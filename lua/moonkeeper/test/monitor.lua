@@ -1,21 +1,22 @@
--- c:monitor: checks throughout a test that work makes progress, and that `moonkeeper status` tells the truth
--- about it. See t.MonitorOptions in meta/test.lua.
+-- c:monitor: checks throughout a test that work makes progress, and that `moonkeeper status` tells
+-- the truth about it. See t.MonitorOptions in meta/test.lua.
 --
--- A task samples the work. An outage begins with the first sample that finds it down, and ends once it has
--- worked for stable_ms. Each limit starts again with every new fault, because a long enough series of faults
--- would exceed any limit.
+-- A task samples the work. An outage begins with the first sample that finds it down, and ends once
+-- it has worked for stable_ms. Each limit starts again with every new fault, because a long enough
+-- series of faults would exceed any limit.
 --
 --   State       down_since_ms  up_since_ms
 --   up          nil            set
 --   down        set            nil
 --   recovering  set            set          The work is up, but not yet for stable_ms.
 --
--- Periodic work reports a count instead of a boolean. It is up only in a sample in which the count has
--- changed, and one such sample ends the outage.
+-- Periodic work reports a count instead of a boolean. It is up only in a sample in which the count
+-- has changed, and one such sample ends the outage.
 --
 -- The monitor enforces up to three limits:
 --
---   max_outage_ms      How long the work may be down while a healthy node could do it (check_progress).
+--   max_outage_ms      How long the work may be down while a healthy node could do it
+--                      (check_progress).
 --   max_unreported_ms  How long it may be down before the status reports an error (check_status).
 --   clear_ms           How long the status may report an error after the recovery (check_status).
 local check = require "moonkeeper.test.check"
@@ -34,15 +35,15 @@ local OUTAGE_START <const> = true
 local OUTAGE_END <const> = false
 local STATUS_POLL_MS = 1000
 local SAMPLE_MIN_MS = 1000 -- the shortest timeout of a sample
--- Reports show an outage once it has lasted for this fraction of its limit, which spares them most of the
--- pauses of periodic work.
+-- Reports show an outage once it has lasted for this fraction of its limit, which spares them most
+-- of the pauses of periodic work.
 local SHOWN_OUTAGE_DIVISOR = 10
 local OPTION_MAX_MS = 100000000
 
 local monitor = {}
 
---- For each monitor, { name, length_ms, is_cut_short }: the longest time for which a healthy node could have
---- done the work but none did.
+--- For each monitor, { name, length_ms, is_cut_short }: the longest time for which a healthy node
+--- could have done the work but none did.
 monitor.outages = core.array {}
 
 ---@class test.Monitor It also has the durations of t.MonitorOptions.
@@ -69,7 +70,8 @@ local function seconds(ms)
   return ("%.1f s"):format(ms / 1000)
 end
 
--- These two functions test the state; see the table at the top. Neither is true while the work is recovering.
+-- These two functions test the state; see the table at the top. Neither is true while the work is
+-- recovering.
 local function is_up(self)
   return self.down_since_ms == nil
 end
@@ -78,7 +80,8 @@ local function is_down(self)
   return self.up_since_ms == nil
 end
 
--- Fails the test at the line that has started the monitor, and notes whether that cuts an outage short.
+-- Fails the test at the line that has started the monitor, and notes whether that cuts an outage
+-- short.
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
   failure.where = self.where
@@ -86,10 +89,10 @@ function Monitor:fail(format, ...)
   error(failure, 0)
 end
 
--- ---- the cluster ---------------------------------------------------------------------------------
+-- ---- the cluster --------------------------------------------------------------------------------
 
--- Returns the quorate nodes, which are the running members that are connected to a majority of the voters.
--- The second result is true if all members are quorate.
+-- Returns the quorate nodes, which are the running members that are connected to a majority of the
+-- voters. The second result is true if all members are quorate.
 local function list_quorate_nodes(c)
   local running = {}
   local voters = 0
@@ -120,8 +123,8 @@ local function list_quorate_nodes(c)
   return quorate, #quorate == members
 end
 
--- Returns a node that could do the work. Only a fault with a `layer` affects the node itself; any other
--- spoils a single call, and does not make the node unhealthy.
+-- Returns a node that could do the work. Only a fault with a `layer` affects the node itself; any
+-- other spoils a single call, and does not make the node unhealthy.
 function Monitor:find_healthy_node(nodes)
   for _, node in ipairs(nodes) do
     local has_fault = fault_log.is_active(self.cluster, function(entry)
@@ -152,7 +155,7 @@ local function find_status_error(c, nodes)
   end
 end
 
--- ---- sampling ------------------------------------------------------------------------------------
+-- ---- sampling -----------------------------------------------------------------------------------
 
 -- Returns a function that tells whether the program is running on a node where it is not broken.
 local function watch_program(c, name)
@@ -209,7 +212,8 @@ function Monitor:show_outage_end()
   fault_log.add_note(("%s works again after %s"):format(self.name, length))
 end
 
--- Interprets a result of `working`. The first count shows no progress, because it has no predecessor.
+-- Interprets a result of `working`. The first count shows no progress, because it has no
+-- predecessor.
 local function shows_progress(value, previous_count)
   if type(value) == "number" then
     return value ~= (previous_count or value)
@@ -232,8 +236,9 @@ function Monitor:record_up(now_ms, is_count)
   local is_stable = is_count or now_ms - self.up_since_ms >= self.stable_ms
   if self.down_since_ms and is_stable then
     self:show_outage_end()
-    -- clear_ms counts from recovered_at_ms. Periodic work looks down between any two counts, so clear_ms
-    -- might never pass if each count were a recovery. Only a gap that exceeds the limit is treated as one.
+    -- clear_ms counts from recovered_at_ms. Periodic work looks down between any two counts, so
+    -- clear_ms might never pass if each count were a recovery. Only a gap that exceeds the limit is
+    -- treated as one.
     if not is_count or now_ms - self.down_since_ms > self.limit_ms then
       self.recovered_at_ms = now_ms
     end
@@ -241,8 +246,8 @@ function Monitor:record_up(now_ms, is_count)
   end
 end
 
--- Calls `working` once, and updates the state. A function that blocks must not suspend the limits, so the
--- work counts as down after a timeout.
+-- Calls `working` once, and updates the state. A function that blocks must not suspend the limits,
+-- so the work counts as down after a timeout.
 function Monitor:sample()
   local start_ms = core.now_ms()
   local value = task.with_timeout(math.max(SAMPLE_MIN_MS, self.limit_ms // 2), self.working)
@@ -262,7 +267,7 @@ function Monitor:sample()
   end
 end
 
--- ---- invariants ----------------------------------------------------------------------------------
+-- ---- invariants ---------------------------------------------------------------------------------
 
 -- Called with the quorate nodes while the work is down. Updates the longest outage, and enforces
 -- max_outage_ms. Only the limit starts again with a new fault.
@@ -298,8 +303,8 @@ local function is_disturbed_since(c, time_ms)
   return not are_all_quorate
 end
 
--- Takes samples for up to stable_ms, and returns true once one finds the work up. A script can clear its
--- problem a moment before the work shows an effect.
+-- Takes samples for up to stable_ms, and returns true once one finds the work up. A script can
+-- clear its problem a moment before the work shows an effect.
 function Monitor:wait_for_resumption()
   local until_ms = core.now_ms() + self.stable_ms
   repeat
@@ -309,8 +314,9 @@ function Monitor:wait_for_resumption()
   return not is_down(self)
 end
 
--- Returns "fail" if the work has been down for max_unreported_ms, "pass" if it has been up for clear_ms, and
--- nil if the status may do either. Both periods count only from the last change in the cluster's health.
+-- Returns "fail" if the work has been down for max_unreported_ms, "pass" if it has been up for
+-- clear_ms, and nil if the status may do either. Both periods count only from the last change in
+-- the cluster's health.
 function Monitor:find_expected_status(now_ms)
   local c = self.cluster
   local fault_began_ms, fault_ended_ms = fault_log.get_latest_times(c)
@@ -386,7 +392,7 @@ function Monitor:run()
   end
 end
 
--- ---- the test's interface ------------------------------------------------------------------------
+-- ---- the test's interface -----------------------------------------------------------------------
 
 -- Without max_unreported_ms, the monitor ignores the status.
 ---@param self test.Monitor
@@ -398,7 +404,8 @@ local function is_status_clear(self)
   return not find_status_error(self.cluster, nodes)
 end
 
--- Called when settle() has run out of time. That is a failure only if nothing is wrong with the cluster.
+-- Called when settle() has run out of time. That is a failure only if nothing is wrong with the
+-- cluster.
 function Monitor:check_unsettled(has_worked)
   local c = self.cluster
   local nodes, are_all_quorate = list_quorate_nodes(c)
@@ -416,8 +423,8 @@ function Monitor:check_unsettled(has_worked)
   end
 end
 
---- Waits until the work is up and the status is clear, or until the limits for both have passed. Meanwhile,
---- the task of the monitor continues to enforce those limits.
+--- Waits until the work is up and the status is clear, or until the limits for both have passed.
+--- Meanwhile, the task of the monitor continues to enforce those limits.
 function Monitor:settle()
   local wait_ms = 2 * (self.limit_ms + self.stable_ms + self.poll_ms + STATUS_POLL_MS)
   if self.max_unreported_ms then

@@ -1,30 +1,31 @@
--- Fails a test in which a script raised an uncaught error that the test did not allow. The failure is
--- recorded after the test finishes, so pcall cannot suppress it.
+-- Fails a test in which a script raised an uncaught error that the test did not allow. The failure
+-- is recorded after the test finishes, so pcall cannot suppress it.
 --
--- Raising an error is the documented way to have work restarted, so an error is tolerated if an injected
--- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
--- from what happened to the app's calls, and not from the message.
+-- Raising an error is the documented way to have work restarted, so an error is tolerated if an
+-- injected fault explains it and the work recovers. Libraries reword errors freely. The explanation
+-- therefore comes from what happened to the app's calls, and not from the message.
 --
--- A fault may be what makes a hook run, without being the cause of its error. A search therefore also fails
--- if a request or a program leads to an error of a hook, and has not succeeded in any run.
+-- A fault may be what makes a hook run, without being the cause of its error. A search therefore
+-- also fails if a request or a program leads to an error of a hook, and has not succeeded in any
+-- run.
 --
--- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if
--- they are programming errors.
+-- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test
+-- only if they are programming errors.
 --
 -- From the first fault on, note_call records each call that may have failed as a suspect call. When
 -- the cluster closes, collect passes each error to find_objection, which has the rules.
 -- Finally, amend adds the first error that was not tolerated to the report.
 --
--- The place of an error is the kind of code that raised it, such as "timer". A site is a source line on one
--- node.
+-- The place of an error is the kind of code that raised it, such as "timer". A site is a source
+-- line on one node.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local error_texts = require "moonkeeper.test.error_texts"
 local fault_log = require "moonkeeper.test.fault_log"
 local invariants = require "moonkeeper.test.invariants"
 
--- A fault or failed call explains errors for this long. Work that keeps failing for longer after the last
--- fault has not recovered.
+-- A fault or failed call explains errors for this long. Work that keeps failing for longer after
+-- the last fault has not recovered.
 local AFTERMATH_MS = 30000
 -- The least time without errors after which work has recovered. The period of a timer is unknown.
 local QUIET_MS = 5000
@@ -82,8 +83,8 @@ local TRANSIENT_ERRORS =
 ---@field calls table<string, script_errors.SuspectCall[]> By "NODE/APP".
 ---@field last_ms table<string, number> Time of the last call at each site.
 
--- An objection is the sentence that tells the user why an error is not tolerated. An error before the first
--- fault is never tolerated, and the report needs no reason for that.
+-- An objection is the sentence that tells the user why an error is not tolerated. An error before
+-- the first fault is never tolerated, and the report needs no reason for that.
 local OBVIOUS_OBJECTION = ""
 local PROGRAMMING_OBJECTION = "This is a programming error. "
 
@@ -100,7 +101,8 @@ local refusals = {}
 local first_error -- the first error that was neither allowed nor tolerated
 local first_objection -- why it was not tolerated
 
---- The tolerated errors, as a list of { key, text }. Errors that differ only in numbers have one entry.
+--- The tolerated errors, as a list of { key, text }. Errors that differ only in numbers have one
+--- entry.
 script_errors.tolerated = core.array {}
 
 --- Registers a new cluster, so that its errors are judged even if the test does not close it.
@@ -109,8 +111,8 @@ function script_errors.track(c)
   allowed[c] = { table.unpack(STOP_TIMEOUTS) }
 end
 
---- Returns true if the closing of a cluster explains an error that a task of the test has just raised.
---- Requests fail in various ways during that step, and with the same message afterward.
+--- Returns true if the closing of a cluster explains an error that a task of the test has just
+--- raised. Requests fail in various ways during that step, and with the same message afterward.
 function script_errors.is_due_to_close(message)
   for _, c in ipairs(clusters) do
     if c.closed and core.now_ms() <= (c.closed_ms or math.huge) then
@@ -128,8 +130,8 @@ local function list_events(c, name)
   return assert(core.request("cluster_events", c.number, { name = name }))
 end
 
--- Returns true if moonkeeper has raised the error because of an invalid call. The script may have added to
--- the message since.
+-- Returns true if moonkeeper has raised the error because of an invalid call. The script may have
+-- added to the message since.
 local function is_usage_error(c, event)
   for _, raised in ipairs(list_events(c, "usage_error")) do
     if raised.app == event.app and event.message:find(raised.message, 1, true) then
@@ -143,7 +145,7 @@ local function is_programming_error(c, event)
   return error_texts.is_programming_error(event) or is_usage_error(c, event)
 end
 
--- ---- explaining errors ---------------------------------------------------------------------------
+-- ---- explaining errors --------------------------------------------------------------------------
 
 -- Records the time of a call, and adds it to the suspect calls if it may have failed.
 local function note_call(trouble, action)
@@ -180,8 +182,8 @@ function script_errors.on_fault(c)
   end)
 end
 
--- The faults of a node that can make its calls fail. A node that has crashed or reloaded its apps starts
--- afresh, so those faults explain nothing by themselves.
+-- The faults of a node that can make its calls fail. A node that has crashed or reloaded its apps
+-- starts afresh, so those faults explain nothing by themselves.
 local DISTURBS_CALLS = {
   pause = true,
   host_pause = true,
@@ -200,8 +202,8 @@ local function had_begun(entry, time_ms)
   return entry.time_ms <= time_ms + TOLERANCE_MS
 end
 
--- Returns true if the error is typical of faults, or if, in the AFTERMATH_MS before it, the app made a
--- suspect call or a fault disturbed the calls of its node.
+-- Returns true if the error is typical of faults, or if, in the AFTERMATH_MS before it, the app
+-- made a suspect call or a fault disturbed the calls of its node.
 local function is_explained(c, event)
   if matches_any(event.message, TRANSIENT_ERRORS) then
     return true
@@ -221,8 +223,8 @@ end
 
 -- Returns true if the code that has raised an error runs again.
 --
--- A one-shot timer may have armed the next one before it failed. It counts as running again if the line of
--- the last suspect call has made another call after the error.
+-- A one-shot timer may have armed the next one before it failed. It counts as running again if the
+-- line of the last suspect call has made another call after the error.
 local function runs_again(c, event)
   if event.where ~= "one-shot timer" then
     return matches_any(event.where, REPEATED_PLACES)
@@ -243,8 +245,8 @@ local function is_after_faults(c, time_ms, margin_ms)
   end)
 end
 
--- Returns true if the same place has failed twice while no fault was active, and the second error is too
--- late for any fault to explain it.
+-- Returns true if the same place has failed twice while no fault was active, and the second error
+-- is too late for any fault to explain it.
 local function is_persistent(c, event)
   return event.previous
     and is_after_faults(c, event.previous.time_ms, 0)
@@ -283,7 +285,7 @@ local function find_objection(c, event)
   end
 end
 
--- ---- calls that never succeed --------------------------------------------------------------------
+-- ---- calls that never succeed -------------------------------------------------------------------
 
 -- The whole stack counts, because a helper function can serve both correct and incorrect calls.
 local function name_call(action)
@@ -305,8 +307,9 @@ function script_errors.require_successes(c)
   end)
 end
 
--- Records that the call which has led to a tolerated error of a hook must succeed in some run. The next event
--- ends the repetitions of a hook, whereas other work keeps failing until is_persistent notices.
+-- Records that the call which has led to a tolerated error of a hook must succeed in some run. The
+-- next event ends the repetitions of a hook, whereas other work keeps failing until is_persistent
+-- notices.
 local function blame_refusal(c, event)
   local has_broken_mock = fault_log.was_active(c, event.time_ms - AFTERMATH_MS, function(entry)
     return entry.kind.layer == "mock"
@@ -334,10 +337,11 @@ local function blame_refusal(c, event)
   end
 end
 
--- ---- judging a test ------------------------------------------------------------------------------
+-- ---- judging a test -----------------------------------------------------------------------------
 
--- A reload returns its error to the caller, so the test can judge it. The exception is an app that rejects
--- the settings of the fault `reconfigure`: the fault ignores that error, and would silently test nothing.
+-- A reload returns its error to the caller, so the test can judge it. The exception is an app that
+-- rejects the settings of the fault `reconfigure`: the fault ignores that error, and would silently
+-- test nothing.
 local function is_reported_elsewhere(c, event)
   if event.where ~= "reload" then
     return false
@@ -383,8 +387,8 @@ local function get_quiet_ms(event)
   return 2 * gap_ms + QUIET_MS
 end
 
---- Call this when the faults have ended. Waits until the errors have stopped, or until one occurs too late to
---- be tolerated.
+--- Call this when the faults have ended. Waits until the errors have stopped, or until one occurs
+--- too late to be tolerated.
 function script_errors.wait_for_recovery(c)
   while troubles[c] do
     local errors = list_errors(c)
@@ -409,17 +413,19 @@ local function find_faulty_callback(c)
   end
 end
 
--- Returns one line about an error, and a key that is the same for errors that differ only in numbers.
+-- Returns one line about an error, and a key that is the same for errors that differ only in
+-- numbers.
 local function summarize(event)
   local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
-  -- In the key, decimal and hexadecimal numbers become 0. That includes the line number, so the location is
-  -- put in front to keep the errors of different lines apart.
+  -- In the key, decimal and hexadecimal numbers become 0. That includes the line number, so the
+  -- location is put in front to keep the errors of different lines apart.
   local location = text:match "^%S+:%d+:" or ""
   local key = location .. text:gsub("%x*%d%x*", "0")
   return text, key
 end
 
--- Judges a cluster's script errors. Lists the tolerated errors, and keeps the first other one for amend.
+-- Judges a cluster's script errors. Lists the tolerated errors, and keeps the first other one for
+-- amend.
 -- The cluster must still be open. Returns true if the test has failed.
 function script_errors.collect(c)
   local is_listed = {}

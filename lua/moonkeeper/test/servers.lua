@@ -3,8 +3,8 @@
 -- The faults that tests aim at sockets are applied here. The simulator sends a message for each
 -- operation of a script on a socket, and names in it the fault that has hit the operation, if any.
 --
--- Each message gets its own task, which starts in on_event. For TCP, the task of "connect" runs the test's
--- function, which reads the data that later messages append to `chunks`. The faults are:
+-- Each message gets its own task, which starts in on_event. For TCP, the task of "connect" runs the
+-- test's function, which reads the data that later messages append to `chunks`. The faults are:
 --
 --   lose_request  The server receives nothing.
 --   lose_reply    The script receives nothing.
@@ -43,7 +43,7 @@ local function closed_error()
   return core.error("unreachable", "the socket is closed by the app", "closed")
 end
 
--- ---- connections ---------------------------------------------------------------------------------
+-- ---- connections --------------------------------------------------------------------------------
 
 ---@class servers.Connection The server's end of a socket.
 ---@field node test.Node
@@ -66,8 +66,8 @@ local Connection = { __name = "connection" }
 Connection.__index = Connection
 
 -- Passes "accept", "data", "end" or "fail" to the script's socket, and retries while that is busy.
--- Returns false if the script has closed the socket. If the connection loses replies, the server does not
--- notice that unless the connection is gone.
+-- Returns false if the script has closed the socket. If the connection loses replies, the server
+-- does not notice that unless the connection is gone.
 ---@param self servers.Connection
 local function deliver(self, input, data)
   local c = self.node.cluster
@@ -189,9 +189,10 @@ local function serve_stream(self)
   self.has_returned = true
 end
 
--- ---- events from the scripts ---------------------------------------------------------------------
+-- ---- events from the scripts --------------------------------------------------------------------
 
--- By servers.Message.event, function(connection, data) handles a message that has reached a TCP server.
+-- By servers.Message.event, function(connection, data) handles a message that has reached a TCP
+-- server.
 local stream_events = {}
 
 stream_events.connect = serve_stream
@@ -204,7 +205,8 @@ end
 
 ---@param self servers.Connection
 function stream_events.data(self, data)
-  if self.has_returned then -- The server has closed its socket, and TCP answers further data with a reset.
+  -- The server has closed its socket, and TCP answers further data with a reset.
+  if self.has_returned then
     return self:reset()
   end
   if not self.read_error then
@@ -244,8 +246,8 @@ local function on_datagram(self, message)
   end
 end
 
--- These faults affect the rest of the connection. TCP delivers in order, so everything that follows a lost
--- segment is stuck behind it.
+-- These faults affect the rest of the connection. TCP delivers in order, so everything that follows
+-- a lost segment is stuck behind it.
 ---@param self servers.Connection
 local function apply_lasting_fault(self, fault)
   if fault == "lose_request" then
@@ -259,8 +261,8 @@ local function apply_lasting_fault(self, fault)
   end
 end
 
--- Applies the fault of a message, and passes the message to the server unless the fault prevents that. The
--- event "reset" comes from the script's side, whereas the fault "reset" is injected.
+-- Applies the fault of a message, and passes the message to the server unless the fault prevents
+-- that. The event "reset" comes from the script's side, whereas the fault "reset" is injected.
 ---@param self servers.Connection
 local function on_stream_event(self, message)
   apply_lasting_fault(self, message.fault)
@@ -292,8 +294,8 @@ local function on_stream_event(self, message)
   return stream_events[message.event](self, message.data)
 end
 
--- Handles a TCP message. The task of a late message also handles the messages that arrive in the meantime, so
--- that they cannot overtake it.
+-- Handles a TCP message. The task of a late message also handles the messages that arrive in the
+-- meantime, so that they cannot overtake it.
 ---@param self servers.Connection
 local function receive_in_order(self, message)
   if self.held then
@@ -310,8 +312,8 @@ local function receive_in_order(self, message)
   self.held = nil
 end
 
--- Handles a servers.Message from the socket with this number. "connect" creates its connection, and "close"
--- or "reset" removes it from the network.
+-- Handles a servers.Message from the socket with this number. "connect" creates its connection, and
+-- "close" or "reset" removes it from the network.
 local function on_event(network, node, message, number)
   local key = ("%d/%d"):format(node.id, number)
   local protocol = message.is_datagram and "udp" or "tcp"
@@ -340,7 +342,7 @@ local function on_event(network, node, message, number)
   end
 end
 
--- ---- servers -------------------------------------------------------------------------------------
+-- ---- servers ------------------------------------------------------------------------------------
 
 ---@class servers.Server
 ---@field network servers.Network
@@ -381,7 +383,8 @@ function Server:start()
   self.is_stopped = false
 end
 
--- Returns the servers.Network of a cluster. The first call makes all nodes pass their sockets to on_event.
+-- Returns the servers.Network of a cluster. The first call makes all nodes pass their sockets to
+-- on_event.
 local function get_network(c)
   if c.network then
     return c.network

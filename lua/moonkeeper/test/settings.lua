@@ -17,8 +17,8 @@ local function call_or_fail(fn, ...)
   return result
 end
 
---- Implements t.settings: reads a settings file. `values` has the value of each reference, by the name of the
---- file or environment variable that it refers to.
+--- Implements t.settings: reads a settings file. `values` has the value of each reference, by the
+--- name of the file or environment variable that it refers to.
 function settings.load(path, values)
   values = values or {}
   if type(path) ~= "string" or type(values) ~= "table" then
@@ -52,8 +52,8 @@ function settings.from_option(config)
   return config
 end
 
---- Returns the settings for a local app, whose node does not resolve references. Invalid ones are left for
---- the driver to reject.
+--- Returns the settings for a local app, whose node does not resolve references. Invalid ones are
+--- left for the driver to reject.
 function settings.substitute(config)
   local is_data = type(config) == "table" and pcall(core.msgpack.encode, config)
   if not is_data then

@@ -35,7 +35,8 @@ function users.add(c, name, permissions)
     expect.raise(("cannot add the user %s: %s"):format(name, err))
   end
   c.users[name] = true
-  -- A read returns once its node has applied the command. A node that is cut off learns of the user later.
+  -- A read returns once its node has applied the command. A node that is cut off learns of the user
+  -- later.
   for _, node in ipairs(c.members) do
     if node.is_member and node:is_running() then
       node:query(MACHINE, "list", {})
@@ -43,8 +44,8 @@ function users.add(c, name, permissions)
   end
 end
 
---- Returns the token for the option `user` of node:http. The name false yields a token that no user has, and
---- skips the test unless it is simulated.
+--- Returns the token for the option `user` of node:http. The name false yields a token that no user
+--- has, and skips the test unless it is simulated.
 function users.find_token(c, name)
   if name == false then
     cases.requires "sim" -- The nodes of a real test cluster do not require tokens.

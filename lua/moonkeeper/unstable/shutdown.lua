@@ -1,19 +1,19 @@
 -- Stops all units of bundled:service gracefully before a shutdown of nodes ends the quorum.
 --
--- Without a quorum, a holder cannot renew its lease, and systemd kills its units within seconds. A node whose
--- exit would leave too few voters therefore waits a while for another voter to return. It then asks all nodes
--- to suspend their groups, and keeps voting until the units have stopped. A suspension expires, so the groups
--- resume if the quorum survives after all.
+-- Without a quorum, a holder cannot renew its lease, and systemd kills its units within seconds. A
+-- node whose exit would leave too few voters therefore waits a while for another voter to return.
+-- It then asks all nodes to suspend their groups, and keeps voting until the units have stopped. A
+-- suspension expires, so the groups resume if the quorum survives after all.
 --
--- Nodes that restart together would wait for each other. A waiting node therefore covers for the stopping
--- nodes with lower IDs, which count its vote and leave. They learn of that from the nodes that stay, because
--- a stopping node answers no calls.
+-- Nodes that restart together would wait for each other. A waiting node therefore covers for the
+-- stopping nodes with lower IDs, which count its vote and leave. They learn of that from the nodes
+-- that stay, because a stopping node answers no calls.
 --
--- For example, if n1 and n2 of three voters stop, n2 tells n3 that it covers for n1. n1 hears that from n3,
--- counts the votes of n2 and n3, and exits. n2 exits once n1 has returned.
+-- For example, if n1 and n2 of three voters stop, n2 tells n3 that it covers for n1. n1 hears that
+-- from n3, counts the votes of n2 and n3, and exits. n2 exits once n1 has returned.
 --
--- For groups and their units, see service.group. The file has two roles: a stopping node sends *inquiries* in
--- keep_quorum(), and the other nodes answer them in new_guard().
+-- For groups and their units, see service.group. The file has two roles: a stopping node sends
+-- *inquiries* in keep_quorum(), and the other nodes answer them in new_guard().
 --
 -- On a witness, which does not load bundled:service, the app manager takes its part.
 local mk = require "moonkeeper"
@@ -25,7 +25,8 @@ local COVER_MS = 2 * ASK_MS -- time for which an inquiry shows that its sender i
 local HOOK_MARGIN_MS = 3 * ASK_MS -- time for the last round of inquiries
 local RETURN_MS = 5000 -- time for another voter to return
 local SUSPENSION_MS = 3000 -- time for which one inquiry keeps the groups stopped
-local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
+-- time without a leader after which the quorum is considered lost already
+local LEADERLESS_MS = 4000
 local UNIT_LOCKS = "lock/singleton/unit/" -- prefix of the keys that the holders of units lock
 local TOPIC = "service.shutdown/" -- followed by the name of the app that answers
 
@@ -44,7 +45,8 @@ local covers = {} -- by waiting node, { ids, at_ms } from its last inquiry
 ---@field should_suspend boolean True if the receiver must stop its units.
 ---@field covered table<string, true> Nodes that the sender covers for: it keeps voting so that they can exit.
 
--- Returns true if the member is not shutting down. Adds the nodes that cover for this one to `covering`.
+-- Returns true if the member is not shutting down. Adds the nodes that cover for this one to
+-- `covering`.
 -- A member that does not answer counts as shutting down.
 ---@param inquiry shutdown.Inquiry
 local function ask(id, apps, inquiry, covering)
@@ -80,7 +82,8 @@ local function ask_all(members, apps, inquiry)
     if member.id == me then
       return
     end
-    -- Offline members are asked too, because a node that has returned may not be reported online yet.
+    -- Offline members are asked too, because a node that has returned may not be reported online
+    -- yet.
     if ask(member.id, apps, inquiry, covering) then
       staying[member.id] = true
     elseif member.id < me then
@@ -90,7 +93,8 @@ local function ask_all(members, apps, inquiry)
   return { staying = staying, covering = covering, leaving = leaving }
 end
 
--- Returns true if this node is a voter, and the other voters that stay or cover for it are no majority.
+-- Returns true if this node is a voter, and the other voters that stay or cover for it are no
+-- majority.
 ---@param answers shutdown.Answers
 local function is_vote_needed(members, answers)
   local voters = 0
@@ -128,10 +132,12 @@ local function has_locked_units()
 end
 
 -- Delays the shutdown of this node for as long as units depend on its vote.
--- A node counts as stopping before it asks, so if two nodes stop together, at least one sees the other.
+-- A node counts as stopping before it asks, so if two nodes stop together, at least one sees the
+-- other.
 --
--- For the first 5 s (RETURN_MS), the node only asks who stays. For up to limit_ms more, its inquiries also
--- request a suspension. It leaves early if its vote is not needed, no units run, or the quorum is lost.
+-- For the first 5 s (RETURN_MS), the node only asks who stays. For up to limit_ms more, its
+-- inquiries also request a suspension. It leaves early if its vote is not needed, no units run, or
+-- the quorum is lost.
 local function keep_quorum(apps)
   local began_ms = mk.time.now_ms()
   local covered = {}
@@ -159,8 +165,9 @@ local function keep_quorum(apps)
   end
 end
 
---- Lets a shutdown of this node wait for units that need up to stop_ms to stop. The call with the greatest
---- stop_ms counts. It replaces the hook, because the timeout of a hook is fixed when it is registered.
+--- Lets a shutdown of this node wait for units that need up to stop_ms to stop. The call with the
+--- greatest stop_ms counts. It replaces the hook, because the timeout of a hook is fixed when it is
+--- registered.
 ---@param list_apps? fun(): string[] Returns the apps that may have units. Default: the calling app.
 function shutdown.allow(stop_ms, list_apps)
   if stop_ms <= limit_ms then
@@ -180,8 +187,8 @@ end
 
 -- The answering nodes -----------------------------------------------------------------------------
 
--- The object with which bundled:service declares how long its units need to stop, and learns whether they
--- must stay stopped. It has no fields, because this module holds the state.
+-- The object with which bundled:service declares how long its units need to stop, and learns
+-- whether they must stay stopped. It has no fields, because this module holds the state.
 local Guard = {}
 Guard.__index = Guard
 Guard.__name = "quorum guard"
@@ -205,8 +212,8 @@ local function find_covering(id)
   return covering
 end
 
---- Answers the inquiries of other nodes from now on, and returns a Guard. suspend() begins to stop this
---- node's units.
+--- Answers the inquiries of other nodes from now on, and returns a Guard. suspend() begins to stop
+--- this node's units.
 function shutdown.new_guard(suspend)
   if type(suspend) ~= "function" then
     error("quorum_guard(suspend): suspend must be a function", 2)

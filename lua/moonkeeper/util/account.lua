@@ -1,12 +1,13 @@
--- The accounts that programs can run as. The administrator of a host allows an account by enabling its runner
--- (src/os/process/runner.h).
+-- The accounts that programs can run as. The administrator of a host allows an account by enabling
+-- its runner (src/os/process/runner.h).
 local core = require "moonkeeper.core"
 
 local NAME_BYTES_MAX = 32
 
 local account = {}
 
--- Returns a cause and a remedy for a result of core.process_check_user(), or nothing if all is well.
+-- Returns a cause and a remedy for a result of core.process_check_user(), or nothing if all is
+-- well.
 local function describe(user, state)
   if state == "not_running" then
     return ("the runner of the account %s is not running"):format(user),
@@ -25,8 +26,8 @@ function account.find_problem(user)
   return describe(user, core.process_check_user(user))
 end
 
--- Checks the option `user` for a schema. Returns a message if the name is invalid, or if this host cannot run
--- programs under other accounts at all.
+-- Checks the option `user` for a schema. Returns a message if the name is invalid, or if this host
+-- cannot run programs under other accounts at all.
 function account.check(user)
   if #user > NAME_BYTES_MAX or not user:find "^[%w_][%w_.-]*$" then
     return 'must be the name of an account, such as "www-data"'
@@ -35,8 +36,9 @@ function account.check(user)
   end
 end
 
--- Returns the environment for a program of the user, who may be nil. An account other than root cannot access
--- the node's data directory, so its MOONKEEPER_ENDPOINTS defaults to a socket outside that directory.
+-- Returns the environment for a program of the user, who may be nil. An account other than root
+-- cannot access the node's data directory, so its MOONKEEPER_ENDPOINTS defaults to a socket outside
+-- that directory.
 function account.environment(user, env)
   if not user or user == "root" then
     return env

@@ -1,16 +1,17 @@
--- The rule for callbacks: a function that keeps something up to date is called again after an error. If it
--- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds. To return nil or
--- false and an error is the same as to raise the error.
+-- The rule for callbacks: a function that keeps something up to date is called again after an
+-- error. If it keeps failing for 10 s, that is an error in `status`, with its line, until it
+-- succeeds. To return nil or false and an error is the same as to raise the error.
 --
--- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
+-- The problem belongs to the task that makes the calls and ends with it, so a task serves one
+-- callback.
 --
--- There are two ways to repeat a call. With periodic(), the caller has its own schedule, as a timer does. A
--- retrier() remembers the failed calls, and tells its caller when to repeat them. The *public text* of an
--- error is what `status` may show without revealing the app's secrets.
+-- There are two ways to repeat a call. With periodic(), the caller has its own schedule, as a timer
+-- does. A retrier() remembers the failed calls, and tells its caller when to repeat them. The
+-- *public text* of an error is what `status` may show without revealing the app's secrets.
 local core = require "moonkeeper.core"
 
--- set_failing(fn, cause, after_ms, for_ms, name) shows a problem from after_ms until for_ms from now, in
--- place of the previous one of this task. Without arguments, it clears the problem.
+-- set_failing(fn, cause, after_ms, for_ms, name) shows a problem from after_ms until for_ms from
+-- now, in place of the previous one of this task. Without arguments, it clears the problem.
 local set_failing = core.health.set_failing
 local describe_error = core.health.describe_error
 local traceback = debug.traceback
@@ -30,7 +31,8 @@ local function abbreviate(key)
   return key:sub(1, KEY_BYTES_MAX):gsub(LAST_MULTIBYTE_CHARACTER, "") .. "..."
 end
 
---- Reports that fn keeps failing. The problem appears 10 s after `since_ms` and lasts until clear().
+--- Reports that fn keeps failing. The problem appears 10 s after `since_ms` and lasts until
+--- clear().
 ---@param text string Public text of the error, as returned by try().
 ---@param since_ms integer Time of the first failure.
 ---@param opts table? `for_ms` is the time from now after which the problem ends by itself. `key` is what
@@ -48,14 +50,14 @@ function callback.report(fn, text, since_ms, opts)
   )
 end
 
---- Returns the results of fn(...). If they are nil or false and an error other than `conflict` or `exists`,
---- raises the error instead.
+--- Returns the results of fn(...). If they are nil or false and an error other than `conflict` or
+--- `exists`, raises the error instead.
 function callback.call(fn, ...)
   return core.check_results(fn(...))
 end
 
---- Like call(), for the check of a setting, which returns a problem. There, false means that the value is
---- valid, whatever follows it.
+--- Like call(), for the check of a setting, which returns a problem. There, false means that the
+--- value is valid, whatever follows it.
 function callback.call_check(fn, ...)
   local problem, err = fn(...)
   if problem == false then
@@ -64,14 +66,15 @@ function callback.call_check(fn, ...)
   return (core.check_results(problem, err))
 end
 
---- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
---- public text with the line, and a traceback.
+--- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the
+--- error, its public text with the line, and a traceback.
 function callback.try(fn, ...)
   local text = nil
   local trace = ""
   local ok, result, second = xpcall(fn, function(err)
     text = describe_error(err)
-    trace = traceback(nil, 3) -- No message; omits this handler and the function that raised the error.
+    -- No message; omits this handler and the function that raised the error.
+    trace = traceback(nil, 3)
     return err
   end, ...)
   if ok then
@@ -82,8 +85,8 @@ function callback.try(fn, ...)
   return false, result, text or describe_error(result), trace
 end
 
---- Calls fn(...) like pcall, for a callback whose error is only an ordinary failure. A scenario still sees
---- the error, and fails if it is a programming error.
+--- Calls fn(...) like pcall, for a callback whose error is only an ordinary failure. A scenario
+--- still sees the error, and fails if it is a programming error.
 function callback.call_observed(where, fn, ...)
   return xpcall(fn, function(err)
     core.observe_failure(where, err, traceback(nil, 3))
@@ -91,25 +94,28 @@ function callback.call_observed(where, fn, ...)
   end, ...)
 end
 
--- ---- periodic calls ------------------------------------------------------------------------------
+-- ---- periodic calls -----------------------------------------------------------------------------
 
---- Returns a function that calls fn once, in a new task, waits for it, and returns true if it has succeeded.
---- The caller decides when to repeat the call. An error is therefore reported only when a call fails at least
---- 10 s after the first failure.
+--- Returns a function that calls fn once, in a new task, waits for it, and returns true if it has
+--- succeeded. The caller decides when to repeat the call. An error is therefore reported only when
+--- a call fails at least 10 s after the first failure.
 ---
---- Without hang_ms, a call may run forever, so a long call must count as a success. Suppose that calls fail
---- after 1 s each. If a later call is still running after 11 s, it has evidently passed the point of failure,
---- and the problem ends. If that call fails after all, it counts as a first failure.
+--- Without hang_ms, a call may run forever, so a long call must count as a success. Suppose that
+--- calls fail after 1 s each. If a later call is still running after 11 s, it has evidently passed
+--- the point of failure, and the problem ends. If that call fails after all, it counts as a first
+--- failure.
 ---@param where string Label for error reports.
 ---@param fn function The function whose line is reported.
 ---@param hang_ms integer? Time after which a call that has not returned is reported.
 ---@param wrapper function? Function to call in place of fn.
 function callback.periodic(where, fn, hang_ms, wrapper)
   local since_ms -- time of the first of the consecutive failures
-  local recovery_ms -- duration after which a call counts as a success: 10 s more than the last failed one
+  -- duration after which a call counts as a success: 10 s more than the last failed one
+  local recovery_ms
   local text -- text of the error, while it is reported
   return function()
-    -- This task cannot act while it waits for the call, so it schedules the end or start of a problem now.
+    -- This task cannot act while it waits for the call, so it schedules the end or start of a
+    -- problem now.
     if text then
       callback.report(fn, text, since_ms, { for_ms = recovery_ms })
     elseif hang_ms then
@@ -142,10 +148,10 @@ function callback.periodic(where, fn, hang_ms, wrapper)
   end
 end
 
--- ---- calls with backoff --------------------------------------------------------------------------
+-- ---- calls with backoff -------------------------------------------------------------------------
 
---- The consecutive failed calls for one key, which names what the calls are for. The failure is *resolved*
---- when a call succeeds or the key is forgotten.
+--- The consecutive failed calls for one key, which names what the calls are for. The failure is
+--- *resolved* when a call succeeds or the key is forgotten.
 ---@class callback.Failure
 ---@field key string|false False if the calls have no particular subject.
 ---@field args table? Packed arguments of the last call, or nil once the failure is resolved.
@@ -154,8 +160,8 @@ end
 ---@field since_ms integer Start of the first call.
 ---@field due_ms integer Earliest time of the next call.
 
---- Any number of keys can fail, so retry() does not search all failures each time. It makes *passes* over
---- the list, and each call of retry() continues the current pass.
+--- Any number of keys can fail, so retry() does not search all failures each time. It makes
+--- *passes* over the list, and each call of retry() continues the current pass.
 ---@class callback.Retrier
 ---@field where string
 ---@field fn function
@@ -244,8 +250,8 @@ function Retrier:call(key, ...)
   if not report_oldest(self) then
     report_hang(self)
   end
-  -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such errors
-  -- since begin_call().
+  -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such
+  -- errors since begin_call().
   core.begin_call(key)
   local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
   if ok and not core.call_failed() then
@@ -263,8 +269,8 @@ function Retrier:call(key, ...)
   report_oldest(self)
 end
 
--- Drops the resolved failures, and schedules the next pass. Each pass visits the whole list, so passes are at
--- least RETRY_MIN_MS apart even if the failures are due at many different times.
+-- Drops the resolved failures, and schedules the next pass. Each pass visits the whole list, so
+-- passes are at least RETRY_MIN_MS apart even if the failures are due at many different times.
 ---@param self callback.Retrier
 local function end_pass(self)
   local list = {}
@@ -285,7 +291,8 @@ local function end_pass(self)
   self.due_ms = due_ms
 end
 
---- Repeats at most one failed call. Returns the time in ms until retry() is due again, or nil for never.
+--- Repeats at most one failed call. Returns the time in ms until retry() is due again, or nil for
+--- never.
 function Retrier:retry()
   local now_ms = core.now_ms()
   if self.due_ms and now_ms >= self.due_ms then
@@ -306,11 +313,13 @@ function Retrier:retry()
   return self.due_ms - now_ms
 end
 
---- Returns a closable object that calls fn, and repeats the last call for each key with the backoff of hooks
---- until it succeeds. A key is a string or false. A call that takes 10 s is reported, but not canceled.
+--- Returns a closable object that calls fn, and repeats the last call for each key with the backoff
+--- of hooks until it succeeds. A key is a string or false. A call that takes 10 s is reported, but
+--- not canceled.
 ---@param where string Label for error reports.
 ---@param set_due fun(due_ms: integer?)? Replaces the default reports, for failures that are not the
---- script's fault. Receives the time from which the caller should report a problem, or nil for no problem.
+--- script's fault. Receives the time from which the caller should report a problem, or nil for no
+--- problem.
 function callback.retrier(where, fn, set_due)
   return setmetatable(
     { where = where, fn = fn, set_due = set_due, failed = {}, list = {}, oldest = 1, cursor = 1 },

@@ -1,12 +1,13 @@
 -- Tells a lost compare-and-set from the conflict of a write that has been repeated.
 --
--- A subscription can deliver a batch twice. A write then conflicts with its own first attempt if it requires
--- version 0, or the version that a change in the batch has given to its key. Any other conflict is a *lost
--- update*.
+-- A subscription can deliver a batch twice. A write then conflicts with its own first attempt if it
+-- requires version 0, or the version that a change in the batch has given to its key. Any other
+-- conflict is a *lost update*.
 --
--- All keys of a transaction get the same version, so a handler may also require a change's version of another
--- key. If it has read that version from the key, its update is lost, and its next call reads a newer one. If
--- the next call requires the same version again, the handler has taken it from the change.
+-- All keys of a transaction get the same version, so a handler may also require a change's version
+-- of another key. If it has read that version from the key, its update is lost, and its next call
+-- reads a newer one. If the next call requires the same version again, the handler has taken it
+-- from the change.
 local core = require "moonkeeper.core"
 
 local WEAK_KEYS = { __mode = "k" }
@@ -20,7 +21,8 @@ local conflicts = {}
 ---@field first_conflicts table<string, conflicts.Batch> The call in which each version of a key has
 --- first caused a conflict. All calls for the batch share this table.
 
-local required_versions = setmetatable({}, WEAK_KEYS) -- by error, what its write has required of the key
+-- by error, what its write has required of the key
+local required_versions = setmetatable({}, WEAK_KEYS)
 local mapped_lists = setmetatable({}, WEAK_KEYS) -- by error, the list of the map that it has ended
 local batches = setmetatable({}, WEAK_KEYS) ---@type table<mk.Task, conflicts.Batch>
 
@@ -32,7 +34,8 @@ local function get_list(value)
   return type(value) == "table" and value or NONE
 end
 
--- Returns the version that a comparison requires, or nil. A missing key has 0 in all of these fields.
+-- Returns the version that a comparison requires, or nil. A missing key has 0 in all of these
+-- fields.
 local function find_compared_version(comparison)
   if comparison.op ~= nil and comparison.op ~= "=" then
     return nil
@@ -42,7 +45,8 @@ local function find_compared_version(comparison)
   return comparison.version
 end
 
--- Adds the versions that a write or transaction requires of `key`, which is nil for a range, to a list.
+-- Adds the versions that a write or transaction requires of `key`, which is nil for a range, to a
+-- list.
 local function add_versions(versions, write, key)
   if type(write) ~= "table" then
     return -- The state machine does not validate the branch that it skips.
@@ -50,7 +54,8 @@ local function add_versions(versions, write, key)
   if write.key == key then
     versions[#versions + 1] = write.if_version
   end
-  -- If the transaction has `otherwise`, a failed comparison selects that branch and causes no conflict.
+  -- If the transaction has `otherwise`, a failed comparison selects that branch and causes no
+  -- conflict.
   local comparisons = write.otherwise == nil and write.compare
   for _, comparison in ipairs(get_list(comparisons)) do
     if type(comparison) == "table" and comparison.key == key then
@@ -64,7 +69,8 @@ local function add_versions(versions, write, key)
   end
 end
 
---- Takes the error of a command of the key-value store, and remembers its cause if it is a conflict.
+--- Takes the error of a command of the key-value store, and remembers its cause if it is a
+--- conflict.
 function conflicts.note(args, err)
   if err.code ~= "conflict" then
     return
@@ -127,8 +133,9 @@ local function is_from_change(batch, key, version)
   return batch.changes[name] or is_required_again
 end
 
---- Returns true for a `conflict` that a repeated delivery cannot explain. A conflict that note() has not seen
---- does not come from the key-value store, and counts as a lost update only within a subscription.
+--- Returns true for a `conflict` that a repeated delivery cannot explain. A conflict that note()
+--- has not seen does not come from the key-value store, and counts as a lost update only within a
+--- subscription.
 function conflicts.is_lost_update(err)
   if type(err) ~= "table" or err.code ~= "conflict" then
     return false

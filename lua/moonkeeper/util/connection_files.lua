@@ -1,5 +1,6 @@
--- Reads the TLS files that a connection needs. The threads for HTTP and for sockets serve all apps, so they
--- must not wait for a hung mount. An app therefore reads the files beforehand, on a separate thread.
+-- Reads the TLS files that a connection needs. The threads for HTTP and for sockets serve all apps,
+-- so they must not wait for a hung mount. An app therefore reads the files beforehand, on a
+-- separate thread.
 local core = require "moonkeeper.core"
 
 local TLS_OPTIONS = { "ca_file", "cert_file", "key_file" }
@@ -12,7 +13,8 @@ local function is_blocked(err)
   return err ~= nil and (err.code == "timeout" or err.code == "busy")
 end
 
---- Returns the contents of the TLS files by option, or nil and an error. A simulation reads no files.
+--- Returns the contents of the TLS files by option, or nil and an error. A simulation reads no
+--- files.
 function connection_files.read_tls(opts, until_ms)
   local pems = {}
   for _, name in ipairs(TLS_OPTIONS) do
@@ -37,7 +39,8 @@ function connection_files.read_tls(opts, until_ms)
   return pems
 end
 
---- Adds the paths of the TLS files to an error about their contents. Returns other errors unchanged.
+--- Adds the paths of the TLS files to an error about their contents. Returns other errors
+--- unchanged.
 function connection_files.add_paths(err, opts)
   local paths = {}
   for _, name in ipairs(TLS_OPTIONS) do

@@ -1,5 +1,6 @@
--- The keys and fields of the control records, which hold the states that operators set. For example,
--- mk.control/node/n1/drain has the kind "node" and the name "n1/drain". Nodes and clients load this module.
+-- The keys and fields of the control records, which hold the states that operators set. For
+-- example, mk.control/node/n1/drain has the kind "node" and the name "n1/drain". Nodes and clients
+-- load this module.
 --
 -- The prefix also appears in src/auth/internal.h and src/daemon/dashboard/overview.js.
 local keys = { PREFIX = "mk.control/" }
@@ -69,9 +70,10 @@ local FIELDS = {
   end,
 }
 
---- Returns the record in a stored value, or nil if it is not a table. Operators can store anything, so every
---- reader calls this function. It omits each field of the wrong type, and keeps undeclared fields. The second
---- result is the name of an omitted field, if any: the first in alphabetical order.
+--- Returns the record in a stored value, or nil if it is not a table. Operators can store anything,
+--- so every reader calls this function. It omits each field of the wrong type, and keeps undeclared
+--- fields. The second result is the name of an omitted field, if any: the first in alphabetical
+--- order.
 function keys.read(value)
   if type(value) ~= "table" then
     return nil

@@ -3,8 +3,8 @@ local core = require "moonkeeper.core"
 
 local cursor = {}
 
---- A cursor over a key range. The cursor pins a snapshot on the node until the last page is read or the
---- cursor is closed.
+--- A cursor over a key range. The cursor pins a snapshot on the node until the last page is read or
+--- the cursor is closed.
 ---@class mk.Cursor
 ---@field page table The latest reply. Its `cursor` field is nil on the last page. A stored value that is a
 --- table has the form { MESSAGEPACK }.
@@ -22,10 +22,10 @@ end
 
 --- Moves to the next page and returns it, or nil and an error.
 ---
---- The arguments are for a *prepared* cursor, which serves a read within a transaction. It is opened before
---- the commit with the argument `prepare`, which only checks and measures the range. The first advance() then
---- selects the state to read: that after the log entry `revision` and the first `change_count` changes of the
---- next entry. All other calls have no arguments.
+--- The arguments are for a *prepared* cursor, which serves a read within a transaction. It is
+--- opened before the commit with the argument `prepare`, which only checks and measures the range.
+--- The first advance() then selects the state to read: that after the log entry `revision` and the
+--- first `change_count` changes of the next entry. All other calls have no arguments.
 function Cursor:advance(revision, change_count)
   local page, err =
     core.request_records("range_next", self.page.cursor, self.page.offset, revision, change_count)

@@ -4,8 +4,8 @@ local core = require "moonkeeper.core"
 local NO_INDENT <const> = 0
 local LENIENT <const> = true
 
---- Like tostring, but shows a table as JSON instead of its address. If that fails, returns the table's
---- `message`, or else the reason. The text may contain secrets.
+--- Like tostring, but shows a table as JSON instead of its address. If that fails, returns the
+--- table's `message`, or else the reason. The text may contain secrets.
 ---@param err any
 ---@return string
 return function(err)

@@ -1,9 +1,10 @@
 -- Detects a subscription or `follow` whose function triggers itself, and reports it as app_busy.
 --
--- An *echo* is a change of a key that the function has written while it handled that same key. One echo is
--- normal, as when a function stores its result in the key. A *loop* is a series of echoes of which each has
--- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down. A call whose
--- batch also has changes by others may be writing because of those, so it neither proves nor ends a loop.
+-- An *echo* is a change of a key that the function has written while it handled that same key. One
+-- echo is normal, as when a function stores its result in the key. A *loop* is a series of echoes
+-- of which each has caused the next. It is reported once it has lasted for LOOP_MS, and is never
+-- slowed down. A call whose batch also has changes by others may be writing because of those, so it
+-- neither proves nor ends a loop.
 local core = require "moonkeeper.core"
 
 local LOOP_MS = 10000
@@ -53,8 +54,8 @@ function Detector:begin_call()
   self.call = { causes = {} }
 end
 
---- Notes a change that the next call handles, and reports a loop if the change proves one. `index` is the log
---- index of the change, or nil.
+--- Notes a change that the next call handles, and reports a loop if the change proves one. `index`
+--- is the log index of the change, or nil.
 function Detector:receive(key, index)
   local write = self.writes[self.first]
   while write and index and write.index < index do
@@ -73,13 +74,15 @@ function Detector:receive(key, index)
   local now_ms = core.now_ms()
   local cause = { echo_ms = now_ms, since_ms = previous.since_ms }
   self.call.causes[key] = cause
-  -- The echo may be a reaction to another writer, so it only passes on the start of an existing loop.
+  -- The echo may be a reaction to another writer, so it only passes on the start of an existing
+  -- loop.
   if write.call.has_news then
     return
   end
   cause.since_ms = cause.since_ms or now_ms
   if now_ms - cause.since_ms >= LOOP_MS then
-    -- The report lasts for at least two turns, so that it does not end between the turns of a slow loop.
+    -- The report lasts for at least two turns, so that it does not end between the turns of a slow
+    -- loop.
     core.health.report_loop(self.fn, math.max(LOOP_MS, 2 * (now_ms - previous.echo_ms)))
   end
 end
@@ -94,8 +97,8 @@ local function note_write(self, call, result, ...)
   return result, ...
 end
 
---- Sends a command to the key-value store, with the arguments and results of core.request(). If a detector
---- observes the current task, it learns the log index of the command.
+--- Sends a command to the key-value store, with the arguments and results of core.request(). If a
+--- detector observes the current task, it learns the log index of the command.
 function feedback.propose(...)
   local detector = next(detectors) and core.lookup_inherited(detectors)
   if not detector then

@@ -1,4 +1,5 @@
--- Recognizes a node that does not apply the log. Such a node keeps its work, but sees no operator's command.
+-- Recognizes a node that does not apply the log. Such a node keeps its work, but sees no operator's
+-- command.
 
 local STOPS_APPLYING = { apply_stalled = true, disk_full = true, quarantined = true, stuck = true }
 -- A node with one of these problems applies entries for as long as it can hold them in memory.
@@ -6,16 +7,16 @@ local CAN_STOP_APPLYING = { disk_stalled = true, disk_unwritable = true }
 
 local lagging = {}
 
---- Returns the node's problem and the way out, as a sentence without its subject, or nil if the node applies
---- the log.
+--- Returns the node's problem and the way out, as a sentence without its subject, or nil if the
+--- node applies the log.
 ---@param status table? The node's reply to the method "status".
 function lagging.explain(status)
   -- A leader applies what the other voters have stored, even while its own disk fails.
   if not status or status.role == "leader" then
     return nil
   end
-  -- Only a problem in STOPS_APPLYING proves that the node lags. The text nevertheless quotes the first
-  -- problem of either set, because a cause is listed before its symptoms.
+  -- Only a problem in STOPS_APPLYING proves that the node lags. The text nevertheless quotes the
+  -- first problem of either set, because a cause is listed before its symptoms.
   local first
   for _, problem in ipairs(status.problems) do
     if STOPS_APPLYING[problem.code] or CAN_STOP_APPLYING[problem.code] then

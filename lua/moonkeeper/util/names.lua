@@ -1,16 +1,19 @@
--- Validation of option and field names, with spelling suggestions. An unknown name is an error, because a
--- misspelled option would otherwise be ignored. The module also defines the names of the hidden settings.
+-- Validation of option and field names, with spelling suggestions. An unknown name is an error,
+-- because a misspelled option would otherwise be ignored. The module also defines the names of the
+-- hidden settings.
 local names = {}
 
--- The next three names are keys that moonkeeper adds to an app's settings. A *reference* is a setting that
--- each node reads from a file or an environment variable, its *source*.
+-- The next three names are keys that moonkeeper adds to an app's settings. A *reference* is a
+-- setting that each node reads from a file or an environment variable, its *source*.
 
---- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any schema.
+--- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any
+--- schema.
 names.HIDDEN_SETTING = "mk.revision"
---- Another hidden setting, which lists the jobs that lack a referenced value. See deploy/references.lua.
+--- Another hidden setting, which lists the jobs that lack a referenced value. See
+--- deploy/references.lua.
 names.MISSING_SETTING = "mk.missing"
---- A hidden setting that maps the path of each reference to { keys, source, is_unchecked, is_placeholder }.
---- Only a string that was read has a source.
+--- A hidden setting that maps the path of each reference to { keys, source, is_unchecked,
+--- is_placeholder }. Only a string that was read has a source.
 names.RESOLVED_SETTING = "mk.resolved"
 
 local BYTES_PER_EDIT = 3 -- A suggestion may differ from a name in a third of its bytes.
@@ -35,7 +38,8 @@ local function distance(a, b)
   return row[#b]
 end
 
--- Returns the closest known name, or nil if none is close. A missing suffix such as "_ms" is one edit.
+-- Returns the closest known name, or nil if none is close. A missing suffix such as "_ms" is one
+-- edit.
 function names.nearest(name, known)
   local best, best_distance
   for _, candidate in ipairs(known) do
@@ -115,7 +119,8 @@ function names.check_options(opts, known, level)
   end
 end
 
--- Raises an error unless each option in `minimums` is either absent or an integer no less than its minimum.
+-- Raises an error unless each option in `minimums` is either absent or an integer no less than its
+-- minimum.
 function names.check_integers(opts, minimums, level)
   for name, minimum in pairs(minimums) do
     local value = opts[name]
@@ -146,7 +151,8 @@ function names.strict(t, where)
   })
 end
 
--- Describes a rejected numeric argument. Returns the type of a non-number, because "1" would look valid.
+-- Describes a rejected numeric argument. Returns the type of a non-number, because "1" would look
+-- valid.
 function names.describe_number(value)
   if type(value) == "number" then
     return tostring(value)

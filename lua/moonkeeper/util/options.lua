@@ -1,5 +1,6 @@
--- Option types shared by all functions that propose commands or run queries. Each option maps to a type
--- name, to a list of the allowed strings, or to true if names.check_options() accepts any value.
+-- Option types shared by all functions that propose commands or run queries. Each option maps to a
+-- type name, to a list of the allowed strings, or to true if names.check_options() accepts any
+-- value.
 return {
   propose = {
     timeout_ms = "number",

@@ -1,5 +1,6 @@
--- The output of a program can contain secrets, so it goes only to the app's log. Reading problems, events and
--- keys needs less permission than reading the log, so they only name the command that shows the output.
+-- The output of a program can contain secrets, so it goes only to the app's log. Reading problems,
+-- events and keys needs less permission than reading the log, so they only name the command that
+-- shows the output.
 local core = require "moonkeeper.core"
 
 local private_output = {}

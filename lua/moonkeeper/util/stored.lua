@@ -1,5 +1,5 @@
--- Reads the fields of replicated records. An operator can edit a record, so a field may have any type. Each
--- function returns the value if it has the expected type, and otherwise an empty one.
+-- Reads the fields of replicated records. An operator can edit a record, so a field may have any
+-- type. Each function returns the value if it has the expected type, and otherwise an empty one.
 local stored = {}
 
 function stored.count(value)

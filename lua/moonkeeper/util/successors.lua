@@ -1,9 +1,9 @@
 -- Decides whether a health problem has ended, or has only turned into another one.
 --
--- src/wire/problem_codes.def lists the codes into which each code can turn. A problem is a *successor* of
--- another if a chain of such steps leads to its code, and either subject contains the other. The subject ""
--- contains all subjects, and APP contains APP/NAME. A problem is not announced as resolved while a successor
--- is active.
+-- src/wire/problem_codes.def lists the codes into which each code can turn. A problem is a
+-- *successor* of another if a chain of such steps leads to its code, and either subject contains
+-- the other. The subject "" contains all subjects, and APP contains APP/NAME. A problem is not
+-- announced as resolved while a successor is active.
 local core = require "moonkeeper.core"
 
 local successors = {}

@@ -1,7 +1,8 @@
 -- Shortens a message for the event history, in which each event takes one line.
 local BYTES_MAX = 400
 local ELLIPSIS = "..."
-local LAST_MULTIBYTE_CHARACTER = "[\192-\255][\128-\191]*$" -- in UTF-8; a cut may have left it incomplete
+-- in UTF-8; a cut may have left it incomplete
+local LAST_MULTIBYTE_CHARACTER = "[\192-\255][\128-\191]*$"
 
 --- Returns the first line of a message, shortened at a character boundary.
 ---@param message string

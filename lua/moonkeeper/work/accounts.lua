@@ -1,8 +1,9 @@
--- Tells the cluster which of the accounts that the app's jobs need are allowed on this host, and reports
--- the accounts that are not. api.cluster.nodes reads the records, so every node applies the same placement
--- rules.
+-- Tells the cluster which of the accounts that the app's jobs need are allowed on this host, and
+-- reports the accounts that are not. api.cluster.nodes reads the records, so every node applies the
+-- same placement rules.
 --
--- An account is the Unix user in a job's setting `user`. A host allows it by providing a runner for it.
+-- An account is the Unix user in a job's setting `user`. A host allows it by providing a runner for
+-- it.
 local account = require "moonkeeper.util.account"
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
@@ -20,15 +21,16 @@ local me = core.info().id
 local uses = {} -- by account name, a set with one { job } for each call of use()
 local monitor -- the health monitor that calls check(), from the first use() of an account on
 
--- Checks an account on this host and tells api.cluster.nodes. Returns a cause and a remedy if it is missing.
+-- Checks an account on this host and tells api.cluster.nodes. Returns a cause and a remedy if it is
+-- missing.
 local function check_account(user)
   local cause, remedy = account.find_problem(user)
   nodes.set_account_missing(user, cause ~= nil)
   return cause, remedy
 end
 
--- Updates this node's record of an account if it is out of date. If the write fails, the next check repeats
--- it.
+-- Updates this node's record of an account if it is out of date. If the write fails, the next check
+-- repeats it.
 local function publish(user, is_allowed)
   if nodes.has_account(me, user) == is_allowed then
     return
@@ -52,8 +54,8 @@ local function count_allowed_nodes(job)
 end
 
 -- Returns the severity of a missing account: "error" if a job has no node left, nil if no job would
--- run on this node anyway, and otherwise "warning". Also returns the code of a warning that predicts
--- an outage.
+-- run on this node anyway, and otherwise "warning". Also returns the code of a warning that
+-- predicts an outage.
 local function find_severity(user)
   local severity, code
   for use in pairs(uses[user] or {}) do
@@ -63,8 +65,8 @@ local function find_severity(user)
         return "error"
       end
       severity = "warning"
-      -- Elections take no notice of accounts, so this node may become the leader and be unable to run the
-      -- job.
+      -- Elections take no notice of accounts, so this node may become the leader and be unable to
+      -- run the job.
       if use.job.is_leader_only then
         code = "work_at_risk"
       elseif not code and count_allowed_nodes(use.job) == 1 then
@@ -117,7 +119,8 @@ function accounts.use(job)
   end
   if not uses[user] then
     uses[user] = {}
-    -- An account is not checked while no job needs it, so api.cluster.nodes may have an outdated result.
+    -- An account is not checked while no job needs it, so api.cluster.nodes may have an outdated
+    -- result.
     check_account(user)
     monitor:wake()
   end

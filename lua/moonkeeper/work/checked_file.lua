@@ -1,11 +1,12 @@
--- Private files that survive damage. Each file NAME has a copy with a checksum, .mk-new-copy-NAME, which is
--- written first and takes precedence.
+-- Private files that survive damage. Each file NAME has a copy with a checksum, .mk-new-copy-NAME,
+-- which is written first and takes precedence.
 --
 -- NAME itself has no checksum. If it has no copy, as when release 0.5 has written it, it is
 -- assumed to be intact.
 --
--- A copy consists of a header and the data. The header has the digest of the data, the digest of the data
--- that it replaces, and a digest of these two. The caller must not change one file from two tasks at once.
+-- A copy consists of a header and the data. The header has the digest of the data, the digest of
+-- the data that it replaces, and a digest of these two. The caller must not change one file from
+-- two tasks at once.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 
@@ -19,7 +20,8 @@ local function path_of_copy(path)
   return (path:gsub("[^/]+$", ".mk-new-copy-%0"))
 end
 
--- Returns a short checksum. A file that is missing or unreadable has nil as its data, and a fixed checksum.
+-- Returns a short checksum. A file that is missing or unreadable has nil as its data, and a fixed
+-- checksum.
 local function digest(data)
   if not data then
     return ("-"):rep(DIGEST_BYTES)
@@ -27,7 +29,8 @@ local function digest(data)
   return crypto.hash("sha256", data):sub(1, DIGEST_BYTES)
 end
 
--- Returns the two digests and the unverified data, or nothing if `copy` is nil or its header is damaged.
+-- Returns the two digests and the unverified data, or nothing if `copy` is nil or its header is
+-- damaged.
 local function parse_copy(copy)
   local ok, current_digest, previous_digest, check, start = pcall(string.unpack, HEADER, copy)
   if ok and check == digest(current_digest .. previous_digest) then
@@ -35,8 +38,8 @@ local function parse_copy(copy)
   end
 end
 
---- Reads a file, and changes nothing. Fails with `not_found`, with `corrupt` if the file and its copy are
---- both damaged, and with the other errors of fs.read.
+--- Reads a file, and changes nothing. Fails with `not_found`, with `corrupt` if the file and its
+--- copy are both damaged, and with the other errors of fs.read.
 ---@return string? data
 ---@return table? err
 ---@return string? stale Path of the file or of its copy, if that one needs to be written again.
@@ -68,8 +71,8 @@ function checked_file.read(path)
     return data, nil, path, not is_interrupted_write
   end
 
-  -- The copy is damaged or unreadable. If its header is lost too, the file cannot be verified, and is assumed
-  -- to be intact unless it is empty.
+  -- The copy is damaged or unreadable. If its header is lost too, the file cannot be verified, and
+  -- is assumed to be intact unless it is empty.
   local is_verified = digest(plain) == current_digest
   local is_assumed_intact = not current_digest and plain ~= nil and plain ~= ""
   if is_verified or is_assumed_intact then

@@ -1,7 +1,8 @@
 -- The names that a bundled script needs for itself, such as its queue name. `apps deploy` refuses a
 -- version that claims a name which another app holds, and says which setting to change.
 --
--- Claims never keep an app from loading. apps.manager.dry_run compares them before a rollout begins.
+-- Claims never keep an app from loading. apps.manager.dry_run compares them before a rollout
+-- begins.
 local core = require "moonkeeper.core"
 
 local ASK_MS = 500
@@ -34,7 +35,8 @@ function claims.declare(list)
   end)
 end
 
---- Returns the set of the titles that an app on this node claims. It is empty if the app does not answer.
+--- Returns the set of the titles that an app on this node claims. It is empty if the app does not
+--- answer.
 function claims.fetch(app)
   return core.cluster_call(core.info().id, topic_of(app), nil, ASK_MS) or {}
 end

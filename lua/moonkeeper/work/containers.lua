@@ -1,6 +1,6 @@
--- Recognizes commands that hand their work to a daemon, such as `docker run`. That work is not a descendant
--- of the program, so no supervisor can kill it. The result serves only for warnings: a command within a
--- script file is not found.
+-- Recognizes commands that hand their work to a daemon, such as `docker run`. That work is not a
+-- descendant of the program, so no supervisor can kill it. The result serves only for warnings: a
+-- command within a script file is not found.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 
@@ -20,9 +20,9 @@ local VERBS = { "run", "start", "up", "exec", "play", "launch" }
 
 local containers = {}
 
--- Returns the words by which one shell command hands work to a daemon, such as "docker run", or nil. All
--- words are searched, because the client can follow a wrapper such as `env`, and options can precede the
--- verb.
+-- Returns the words by which one shell command hands work to a daemon, such as "docker run", or
+-- nil. All words are searched, because the client can follow a wrapper such as `env`, and options
+-- can precede the verb.
 local function find_in_command(command)
   local client
   for word in command:gmatch "[^%s'\"`()]+" do
@@ -39,8 +39,8 @@ local function find_in_command(command)
   end
 end
 
---- Returns the text of a warning if argv, or shell code within it, has such a command. The text quotes no
---- argument, because arguments can be secret.
+--- Returns the text of a warning if argv, or shell code within it, has such a command. The text
+--- quotes no argument, because arguments can be secret.
 function containers.find_warning(argv)
   local text = table.concat(argv, " "):gsub("\\\n", " ") -- joins continued lines
   for command in text:gmatch "[^;&|\n]+" do

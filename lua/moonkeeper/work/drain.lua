@@ -1,11 +1,12 @@
--- Decides from the status replies of all members whether a draining node can be stopped. The module performs
--- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
+-- Decides from the status replies of all members whether a draining node can be stopped. The module
+-- performs no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
 --
 -- A node can be stopped if the quorum survives without it, it does not lead, its singletons have
--- stayed up elsewhere (see work.stability), and its apps report nothing to wait for. Its drain record has
--- three states:
+-- stayed up elsewhere (see work.stability), and its apps report nothing to wait for. Its drain
+-- record has three states:
 --
---   pending     `state` and `is_pending`   the node hands over its work, but takes back what fails elsewhere
+--   pending     `state` and `is_pending`   the node hands over its work, but takes back what fails
+--                                          elsewhere
 --   complete    only `state`               the node takes no work back
 --   undrained   neither field              the node works normally
 --
@@ -13,14 +14,14 @@
 -- find_obstacles() until it returns no reason. It then writes completion(), calls advance(), and
 -- repeats the check.
 --
--- The functions named check_* append sentences to the list `reasons`. Their arguments `cluster` and `node`
--- are described at Check:find_obstacles(), and `version` and `index` at drain.Check.
+-- The functions named check_* append sentences to the list `reasons`. Their arguments `cluster` and
+-- `node` are described at Check:find_obstacles(), and `version` and `index` at drain.Check.
 local lagging = require "moonkeeper.util.lagging"
 
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
--- The apps' part of a status can be this much older than the rest, such as the node's role. A check must
--- therefore find no obstacle for this long.
+-- The apps' part of a status can be this much older than the rest, such as the node's role. A check
+-- must therefore find no obstacle for this long.
 local CONFIRM_MS = 400
 local IS_STARTING = { app_starting = true, catching_up = true }
 
@@ -38,8 +39,9 @@ function drain.record(id, is_draining)
   }
 end
 
---- Returns the record after which the node takes no work back. It must replace the first one once a check has
---- found no obstacle, and then be checked itself, because work may have returned in between.
+--- Returns the record after which the node takes no work back. It must replace the first one once a
+--- check has found no obstacle, and then be checked itself, because work may have returned in
+--- between.
 function drain.completion(id)
   local record = drain.record(id, true)
   record.action = "drained " .. id
@@ -47,10 +49,12 @@ function drain.completion(id)
   return record
 end
 
---- Returns the record with which a drain command replaces the node's `current` one, which may be nil.
+--- Returns the record with which a drain command replaces the node's `current` one, which may be
+--- nil.
 ---
---- A complete drain stays complete: the node has been declared safe to stop, may be under maintenance, and
---- must not take work back. A record with a lease belongs to `members remove`, which declares no such thing.
+--- A complete drain stays complete: the node has been declared safe to stop, may be under
+--- maintenance, and must not take work back. A record with a lease belongs to `members remove`,
+--- which declares no such thing.
 function drain.first_record(id, current)
   local is_complete = current and current.state and not current.is_pending
   if is_complete and not current.lease then
@@ -90,8 +94,9 @@ local function find_leader(cluster)
   end
 end
 
--- Returns true if a voter would accept and store entries while the drained node is down. A node needs several
--- seconds to notice that its disk has stalled, so it must also have stored the entry at `index`.
+-- Returns true if a voter would accept and store entries while the drained node is down. A node
+-- needs several seconds to notice that its disk has stalled, so it must also have stored the entry
+-- at `index`.
 local function supports_quorum(status, index)
   if not status or status.leader == "" or status.disk.full or status.is_stopping then
     return false
@@ -169,7 +174,8 @@ local function list_apps_missing_elsewhere(cluster, node)
   return missing
 end
 
--- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of a delay.
+-- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of
+-- a delay.
 local function check_leadership(reasons, cluster, node)
   if node.status.role ~= "leader" then
     return
@@ -182,19 +188,20 @@ local function check_leadership(reasons, cluster, node)
   add(reasons, "%s is still the leader%s", node.id, hint)
 end
 
--- Adds a reason if a singleton still depends on the draining node. `singleton` is its status on that node,
--- and `successor` its status on the node that now runs it, if any.
+-- Adds a reason if a singleton still depends on the draining node. `singleton` is its status on
+-- that node, and `successor` its status on the node that now runs it, if any.
 --
--- In the states "standby" and "failing", the node has not noticed the drain and could still take the
--- singleton. In "draining", it has noticed and is not the holder, but would take the singleton back while
--- `is_fallback` is set.
+-- In the states "standby" and "failing", the node has not noticed the drain and could still take
+-- the singleton. In "draining", it has noticed and is not the holder, but would take the singleton
+-- back while `is_fallback` is set.
 local function check_singleton(reasons, node, singleton, successor)
   local name = singleton.name
   local state = singleton.state
   if singleton.is_idle and state ~= "stopping" then
     return
   end
-  -- The last attempt failed without getting anywhere, so the singleton does not work on this node anyway.
+  -- The last attempt failed without getting anywhere, so the singleton does not work on this node
+  -- anyway.
   if singleton.is_futile and state == "draining" then
     return
   end
@@ -238,7 +245,8 @@ end
 -- Returns why the drain has failed, or nil.
 local function find_failure(node, version)
   for _, problem in ipairs(node.status.problems) do
-    -- The subject of this problem is the version of the drain record for which the handover has failed.
+    -- The subject of this problem is the version of the drain record for which the handover has
+    -- failed.
     if problem.code == "drain_failed" and tonumber(problem.subject) >= version then
       return problem.cause
     end
@@ -256,7 +264,8 @@ end
 
 local function check_drain_report(reasons, app, version)
   local report = app.drain
-  -- The tasks that produce the report have been canceled, but the app's processes may still be running.
+  -- The tasks that produce the report have been canceled, but the app's processes may still be
+  -- running.
   if app.is_stopping then
     return add(reasons, "app %s is stopping for a restart or removal", app.app)
   end
@@ -300,8 +309,8 @@ local function check_apps(reasons, cluster, node, version)
   end
 end
 
--- Adds a reason for each member that does not apply the log. These come first, because the other reasons can
--- be mere consequences.
+-- Adds a reason for each member that does not apply the log. These come first, because the other
+-- reasons can be mere consequences.
 local function prepend_lagging_nodes(reasons, cluster)
   for _, member in ipairs(cluster.nodes) do
     local text = lagging.describe(member.status)
@@ -318,8 +327,8 @@ end
 local Check = {}
 Check.__index = Check
 
---- Returns an object that follows the progress of a drain. It declares the node free only after it has found
---- no obstacle for CONFIRM_MS.
+--- Returns an object that follows the progress of a drain. It declares the node free only after it
+--- has found no obstacle for CONFIRM_MS.
 ---@param version integer Version of the node's drain record.
 function drain.new_check(version)
   return setmetatable({ version = version, index = version }, Check)

@@ -1,6 +1,7 @@
--- File access with the permissions of a job's `user`, outside the node's sandbox. The account's runner starts
--- `moonkeeper file` for each operation, which shares its implementation with mk.fs. A node that runs as root
--- uses that command too, because it distrusts the links of other accounts (src/cli/admin/root_path.h).
+-- File access with the permissions of a job's `user`, outside the node's sandbox. The account's
+-- runner starts `moonkeeper file` for each operation, which shares its implementation with mk.fs. A
+-- node that runs as root uses that command too, because it distrusts the links of other accounts
+-- (src/cli/admin/root_path.h).
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -8,8 +9,8 @@ local program = require "moonkeeper.work.program"
 
 local REPLY_BYTES_MAX = 5 << 20 -- exceeds the encoding of the largest file
 
--- Performs an operation in a `moonkeeper file` process. That command reads the data from stdin, and prints
--- the result in MessagePack, or else an error code and a message.
+-- Performs an operation in a `moonkeeper file` process. That command reads the data from stdin, and
+-- prints the result in MessagePack, or else an error code and a message.
 local function run_as(user, operation, path, data, opts)
   local argv = {
     "sh",
@@ -23,7 +24,8 @@ local function run_as(user, operation, path, data, opts)
     opts.ownership,
   }
   if not user then
-    -- As root, the command would otherwise act as the owner of the directory. Only `user = "root"` does that.
+    -- As root, the command would otherwise act as the owner of the directory. Only `user = "root"`
+    -- does that.
     table.insert(argv, "--stay-root")
   end
   local result, err = exec.run(argv, { user = user, stdin = data, max_bytes = REPLY_BYTES_MAX })
@@ -44,14 +46,16 @@ local function run_as(user, operation, path, data, opts)
   return nil, core.error("io", ("%s: moonkeeper file %s: %s"):format(path, reason, result.stderr))
 end
 
---- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller must have
---- validated the arguments. Also fails with `denied` if the host does not allow the account.
+--- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller
+--- must have validated the arguments. Also fails with `denied` if the host does not allow the
+--- account.
 ---
---- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]". There are two more operations,
---- which return nil in the simulator:
+--- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]". There are two more
+--- operations, which return nil in the simulator:
 ---
 ---   inspect      Returns { uid, gid, owner, group }.
----   is_exposed   Returns true if the user is root, and another account could create or replace the file.
+---   is_exposed   Returns true if the user is root, and another account could create or replace the
+---                file.
 ---@param operation "read"|"write"|"stat"|"remove"|"inspect"|"is_exposed"
 ---@param path string Absolute path.
 return function(user, operation, path, data, opts)
@@ -61,8 +65,8 @@ return function(user, operation, path, data, opts)
   end
   local is_real = not core.info().simulated
   opts = opts or {}
-  -- `ownership` and "inspect" look up names of accounts, which can block on the network. The node therefore
-  -- leaves them to a process even without a user.
+  -- `ownership` and "inspect" look up names of accounts, which can block on the network. The node
+  -- therefore leaves them to a process even without a user.
   local needs_process = user or core.is_root() or opts.ownership or operation == "inspect"
   if is_real and needs_process then
     return run_as(user, operation, path, data, opts)

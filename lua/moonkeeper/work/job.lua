@@ -28,7 +28,8 @@ local RENEWALS_PER_LEASE = 8
 
 local job = {}
 
--- The settings that every job can have: its program's settings, and the settings that select its nodes.
+-- The settings that every job can have: its program's settings, and the settings that select its
+-- nodes.
 local shared_fields = {}
 for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
   for name, rule in pairs(fields) do
@@ -65,8 +66,8 @@ local OPTIONAL_FIELDS = {
   priority = { type = "integer", min = -1000, max = 1000, default = 0 },
   concurrency = { type = "integer", min = 1 },
   max_queued = { type = "integer", min = 1 },
-  -- With this setting, a job needs its references only where it may run. Elsewhere, mk.config sets it to the
-  -- reason why one is missing.
+  -- With this setting, a job needs its references only where it may run. Elsewhere, mk.config sets
+  -- it to the reason why one is missing.
   missing_secret = { type = "string" },
 }
 
@@ -90,7 +91,8 @@ function job.setting(name, ...)
   return rule
 end
 
--- Returns an error message if the other settings of a cron job or a task kind do not permit its `cleanup`.
+-- Returns an error message if the other settings of a cron job or a task kind do not permit its
+-- `cleanup`.
 function job.find_cleanup_error(settings)
   if not settings.cleanup then
     return nil
@@ -108,8 +110,8 @@ function job.find_conflict(settings)
   return job.find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
 end
 
--- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure. The optional
--- `directory` is added to package.path, and stays there.
+-- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
+-- The optional `directory` is added to package.path, and stays there.
 function job.load_handler(handler, directory)
   local pattern = directory and directory .. "/?.lua;"
   if pattern and not package.path:find(pattern, 1, true) then
@@ -127,8 +129,8 @@ function job.load_handler(handler, directory)
   return nil, ("cannot load handler %s: no such function"):format(handler)
 end
 
--- Returns a schema with the shared settings and the script's own, which take precedence. `selected` lists the
--- names of the shared settings to include, by default all.
+-- Returns a schema with the shared settings and the script's own, which take precedence. `selected`
+-- lists the names of the shared settings to include, by default all.
 function job.fields(own, selected)
   local fields = {}
   if selected then
@@ -149,10 +151,11 @@ function job.fields(own, selected)
   return fields
 end
 
--- Returns the TTL and the renewal interval of a lease that survives an outage of lease_ms. Only a stop after
--- a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long TTL delays failover.
--- `grace_ms` is the time that the work needs to stop. With a lease_ms of 8 s and a grace_ms of 6 s, the
--- TTL is 14 s plus a margin for clock drift, and the lease is renewed every second.
+-- Returns the TTL and the renewal interval of a lease that survives an outage of lease_ms. Only a
+-- stop after a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long
+-- TTL delays failover. `grace_ms` is the time that the work needs to stop. With a lease_ms of 8 s
+-- and a grace_ms of 6 s, the TTL is 14 s plus a margin for clock drift, and the lease is renewed
+-- every second.
 -- With `cleanup_ms`, the TTL also has room for a cleanup command with that timeout.
 function job.lease_timing(lease_ms, grace_ms, cleanup_ms)
   local stop_ms = math.min(grace_ms, lease_ms)

@@ -55,7 +55,8 @@ end
 ---@field labels string[]?
 ---@field user string?
 
---- Lets `apps deploy` warn if the job's program or cleanup command does not exist on an eligible node.
+--- Lets `apps deploy` warn if the job's program or cleanup command does not exist on an eligible
+--- node.
 ---@param title string Name of the job in the warning.
 function program.declare(title, spec)
   local function declare(label, argv)
@@ -87,7 +88,8 @@ local function merge_environment(spec, opts)
   return env
 end
 
--- Returns the arguments for mk.exec, and extends the grace period of the current task to cover stop_ms.
+-- Returns the arguments for mk.exec, and extends the grace period of the current task to cover
+-- stop_ms.
 local function prepare(spec, opts)
   local stop_ms = spec.stop_ms or opts.stop_ms
   -- A canceled task would otherwise be killed after five seconds, together with its program.
@@ -111,10 +113,10 @@ local function prepare(spec, opts)
     }
 end
 
--- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
--- error. `values` replace {NAME} in argv, `env` overrides the job's own, and `nice` and `stop_ms` are only
--- defaults. If should_wait() returns false during the wait, the call fails with `busy` and has
--- started nothing. For `sink`, see exec.spawn_with_sink().
+-- Starts the program of a job as soon as the node has a free process slot. Returns the process, or
+-- nil and an error. `values` replace {NAME} in argv, `env` overrides the job's own, and `nice` and
+-- `stop_ms` are only defaults. If should_wait() returns false during the wait, the call fails with
+-- `busy` and has started nothing. For `sink`, see exec.spawn_with_sink().
 function program.spawn(spec, opts)
   opts = opts or {}
   names.check_options(opts, SPAWN_OPTIONS, 2)
@@ -127,8 +129,9 @@ function program.spawn(spec, opts)
   end, opts.should_wait)
 end
 
--- Registers the job's `cleanup`, if it has one, with the caller's lease. Returns true, or nil and an error,
--- in which case the program must not start. `opts` has `values` and `env`, as for spawn().
+-- Registers the job's `cleanup`, if it has one, with the caller's lease. Returns true, or nil and
+-- an error, in which case the program must not start. `opts` has `values` and `env`, as for
+-- spawn().
 function program.defer_cleanup(spec, opts)
   opts = opts or {}
   if not spec.cleanup then
@@ -153,8 +156,8 @@ function program.defer_cleanup(spec, opts)
   return true
 end
 
--- Keeps the end of a failed program's stderr, or else of its stdout, for `apps logs` after a restart of the
--- node. The process must have been spawned with tail_bytes.
+-- Keeps the end of a failed program's stderr, or else of its stdout, for `apps logs` after a
+-- restart of the node. The process must have been spawned with tail_bytes.
 function program.save_output(process)
   local tail = process:tail() -- waits for the last output of a process that has exited
   if not tail then
@@ -168,7 +171,8 @@ function program.save_output(process)
   })
 end
 
--- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is valid.
+-- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is
+-- valid.
 -- With the process, also says if the systemd sandbox may be the cause.
 function program.describe_exit(status, process)
   if type(status.signal) == "string" then

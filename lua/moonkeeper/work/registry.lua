@@ -1,13 +1,15 @@
 -- The work registry: the singletons, jobs, kinds and templates that an app defines. They decide the
 -- trial of a new version by this rule:
 --
---   A version fails if no node may run a piece of its work, or if a singleton does not run and stay up.
+--   A version fails if no node may run a piece of its work, or if a singleton does not run and stay
+--   up.
 --
 -- Work is exempt if an operator has stopped it, or if it was down under the previous version. Work
 -- that is not new is also exempt while all of its nodes are offline or draining.
 --
--- On each node, the app manager calls fetch() before it replaces the previous version, and judge() until the
--- trial ends. Both ask the app. apps.manager.dry_run applies the rule about nodes before a rollout begins.
+-- On each node, the app manager calls fetch() before it replaces the previous version, and judge()
+-- until the trial ends. Both ask the app. apps.manager.dry_run applies the rule about nodes before
+-- a rollout begins.
 --
 -- api.cluster.nodes decides which nodes may run a piece of work.
 local core = require "moonkeeper.core"
@@ -15,7 +17,8 @@ local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 
 local FETCH_MS = 1000
-local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once all have loaded the version
+-- time for the nodes to publish their accounts once all have loaded the version
+local ACCOUNTS_MS = 3000
 
 ---@class work_registry.Work
 ---@field id string Identity in all versions of the app.
@@ -43,9 +46,10 @@ local function topic_of(app)
   return "moonkeeper.roster." .. app
 end
 
--- ---- placement -----------------------------------------------------------------------------------
+-- ---- placement ----------------------------------------------------------------------------------
 
---- Returns the members that `nodes` and `labels` permit. If there are none, the second result says so.
+--- Returns the members that `nodes` and `labels` permit. If there are none, the second result says
+--- so.
 function registry.list_permitted(title, placement)
   local permitted = {}
   for _, member in ipairs(core.members()) do
@@ -76,8 +80,8 @@ function registry.describe_missing_account(title, user)
   ):format(title, user, user)
 end
 
--- Returns whether a node can start the work now. If none ever could, the second result is the reason, and the
--- third is true if that may only be because a node has yet to publish its accounts.
+-- Returns whether a node can start the work now. If none ever could, the second result is the
+-- reason, and the third is true if that may only be because a node has yet to publish its accounts.
 local function review_placement(work)
   local placement = work.placement
   local permitted, mismatch = registry.list_permitted(work.title, placement)
@@ -98,9 +102,10 @@ local function review_placement(work)
   return false, registry.describe_missing_account(work.title, placement.user), true
 end
 
--- ---- in the app ----------------------------------------------------------------------------------
+-- ---- in the app ---------------------------------------------------------------------------------
 
--- Returns true if the work does not run under the present version, so that the next is not to blame.
+-- Returns true if the work does not run under the present version, so that the next is not to
+-- blame.
 local function is_exempt(work, is_first)
   if nodes.is_synced() then
     local _, failure = review_placement(work)
@@ -154,8 +159,8 @@ local function judge_work(work, trial)
   end
 end
 
--- Returns the answer to registry.judge(): the first `failure`, or else the first reason for a `delay`, if
--- any.
+-- Returns the answer to registry.judge(): the first `failure`, or else the first reason for a
+-- `delay`, if any.
 local function judge_all(trial)
   if not nodes.is_synced() then
     return { delay = "the labels of the nodes are not known yet" }
@@ -181,7 +186,8 @@ local function answer(request)
   return list_states(request.is_first)
 end
 
---- Declares work of this app, which must be watching the nodes. Returns a function that withdraws it.
+--- Declares work of this app, which must be watching the nodes. Returns a function that withdraws
+--- it.
 ---@param work work_registry.Work
 function registry.add(work)
   local placement = work.placement
@@ -212,10 +218,10 @@ function registry.add(work)
   end
 end
 
--- ---- in the app manager --------------------------------------------------------------------------
+-- ---- in the app manager -------------------------------------------------------------------------
 
---- Returns "exempt" or "up" by the IDs of an app's work on this node, or nil if the app does not answer. Jobs
---- and kinds are listed only if they are exempt.
+--- Returns "exempt" or "up" by the IDs of an app's work on this node, or nil if the app does not
+--- answer. Jobs and kinds are listed only if they are exempt.
 ---@param is_first boolean False if another node has already switched, so that the new version may have
 --- brought the work down. The answer is then lenient, and the first node's trial is decisive.
 function registry.fetch(app, is_first)
@@ -227,7 +233,8 @@ function registry.fetch(app, is_first)
   return states
 end
 
---- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
+--- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted
+--- yet.
 ---@param trial work_registry.Trial
 function registry.judge(app, trial, timeout_ms)
   local verdict, err =

@@ -1,5 +1,6 @@
 -- Waiting for a process slot. Both the node and the app have a limit, so only an attempt to start
--- a process shows whether a slot is free. The callers of one app form a queue, and only the first one tries.
+-- a process shows whether a slot is free. The callers of one app form a queue, and only the first
+-- one tries.
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
 
@@ -8,9 +9,10 @@ local POLL_MS = 250 -- interval at which the other callers check whether they sh
 
 local slots = {}
 
--- Each waiting caller has a place, { at_front, has_left }. A place whose caller has left is dropped when it
--- reaches the front, so the first place always belongs to a caller that is waiting. The queue is changed
--- within core.call_atomic(), so that a task that is killed cannot leave it half updated.
+-- Each waiting caller has a place, { at_front, has_left }. A place whose caller has left is dropped
+-- when it reaches the front, so the first place always belongs to a caller that is waiting. The
+-- queue is changed within core.call_atomic(), so that a task that is killed cannot leave it half
+-- updated.
 local queue = { first = 1, last = 0 }
 
 local function join(place)
@@ -41,8 +43,9 @@ local function is_busy(err)
   return err and err.code == "busy"
 end
 
--- Returns the results of start(), which is repeated while it fails with `busy`. If the optional should_wait()
--- returns false in the meantime, returns nil and a `busy` error; no process has then been started.
+-- Returns the results of start(), which is repeated while it fails with `busy`. If the optional
+-- should_wait() returns false in the meantime, returns nil and a `busy` error; no process has then
+-- been started.
 function slots.start(start, should_wait)
   if not queue[queue.first] then
     local process, err = start()

@@ -1,4 +1,5 @@
--- An app of the aging test. Each deployment replaces the placeholders, so that all of its names are new.
+-- An app of the aging test. Each deployment replaces the placeholders, so that all of its names are
+-- new.
 local mk = require "moonkeeper"
 
 local NAME, TASKS = "{name}", 5

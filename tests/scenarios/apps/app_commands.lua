@@ -1,4 +1,5 @@
--- mk.command, mk.unstable.health.publish and restarts. app_operations.py covers the clients and the console.
+-- mk.command, mk.unstable.health.publish and restarts. app_operations.py covers the clients and the
+-- console.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"

@@ -11,8 +11,8 @@ local function encode_bundle(config)
   return mk.msgpack.encode { api = 1, path = "app/init.lua", files = {}, config = config }
 end
 
--- Returns the state of a fake node. `calls` lists the manager's actions, and `replies` has a value or a
--- function for each request.
+-- Returns the state of a fake node. `calls` lists the manager's actions, and `replies` has a value
+-- or a function for each request.
 local function new_node()
   return {
     state = {

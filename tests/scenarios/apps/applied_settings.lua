@@ -1,5 +1,5 @@
--- What an app registers while it applies its settings has the guarantees of what its main chunk registers.
--- commit_positions.lua covers the positions of commit hooks.
+-- What an app registers while it applies its settings has the guarantees of what its main chunk
+-- registers. commit_positions.lua covers the positions of commit hooks.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

@@ -30,7 +30,8 @@ local function label_of(node)
   return response and response.status == 200 and response.body or nil
 end
 
--- Waits until every running node serves `label`. If `label` is nil, waits until no node serves a label.
+-- Waits until every running node serves `label`. If `label` is nil, waits until no node serves a
+-- label.
 local function expect_label(c, label)
   for _, node in ipairs(c:nodes()) do
     wait(c, ("%s should serve %s"):format(node, label), function()
@@ -67,8 +68,8 @@ local function starts(c, label)
   return found
 end
 
--- Deploys the version labeled "one", then deploys "two" and waits until its trial period has begun on
--- all nodes.
+-- Deploys the version labeled "one", then deploys "two" and waits until its trial period has begun
+-- on all nodes.
 local function begin_trial(c)
   t.eq(deploy(c, { label = "one" }), 1)
   t.eq(c:deploy("app", DIRECTORY, { config = { label = "two" }, wait = false }), 2)

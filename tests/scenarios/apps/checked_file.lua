@@ -1,4 +1,5 @@
--- Checked files and their repair by the app manager, on a fake disk. See also real/state/damaged_files.py.
+-- Checked files and their repair by the app manager, on a fake disk. See also
+-- real/state/damaged_files.py.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"

@@ -1,8 +1,8 @@
--- An error that concerns an app remains or returns after a deployment, a restart of the app and a restart of
--- the node. Only the end of its cause, or an operator, ends it.
+-- An error that concerns an app remains or returns after a deployment, a restart of the app and a
+-- restart of the node. Only the end of its cause, or an operator, ends it.
 --
--- See outdated_apps.lua for app_outdated, and apps.lua for app_crash_loop. Only a defect of the app manager
--- causes app_manager_failed, so app_manager.lua tests it on a fake node.
+-- See outdated_apps.lua for app_outdated, and apps.lua for app_crash_loop. Only a defect of the app
+-- manager causes app_manager_failed, so app_manager.lua tests it on a fake node.
 local t = require "moonkeeper.test"
 local core = require "moonkeeper.core"
 local source_app = require "lib.source_app"
@@ -73,7 +73,7 @@ local function start(case)
   return c
 end
 
--- ---- causes --------------------------------------------------------------------------------------
+-- ---- causes -------------------------------------------------------------------------------------
 
 local function write(c)
   for i = 1, 10 do

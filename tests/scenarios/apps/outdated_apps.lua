@@ -1,5 +1,5 @@
--- Apps that were deployed under release 0.4. tests/real/upgrades/released_data.py tests the commands
--- on real ones.
+-- Apps that were deployed under release 0.4. tests/real/upgrades/released_data.py tests the
+-- commands on real ones.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -18,8 +18,8 @@ local function worker(fields)
   return { path = "bundled:worker", files = {}, config = { workers = { fields } } }
 end
 
--- Stores a bundle without the field `api`. An earlier version of the state machine accepts it without a
--- rollout, unless trial_ms is given.
+-- Stores a bundle without the field `api`. An earlier version of the state machine accepts it
+-- without a rollout, unless trial_ms is given.
 local function start(bundle, trial_ms, n)
   local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/apps.sm.lua"))
     :gsub("\n  version = %d+,", "\n  version = 1,")

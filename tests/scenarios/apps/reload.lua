@@ -114,7 +114,8 @@ t.describe("reload", function()
     c:run_until(function()
       return #c:programs "entry" == 2
     end, 10000, "both entries start")
-    -- Returns the outcome of the reload and all programs started so far, with stopped ones in parentheses.
+    -- Returns the outcome of the reload and all programs started so far, with stopped ones in
+    -- parentheses.
     local function reload(entries, label)
       local app =
         t.ok(c:reload(1, { scripts = scripts, config = { entries = entries, label = label } }))[1]

@@ -1,4 +1,5 @@
--- Deployments that add, remove, rename or convert exclusive work; see moonkeeper.singleton.succession.
+-- Deployments that add, remove, rename or convert exclusive work; see
+-- moonkeeper.singleton.succession.
 local t = require "moonkeeper.test"
 local wait_healthy = require "lib.wait_healthy"
 
@@ -338,7 +339,8 @@ t.it("added work waits for the singleton of a leader that is being removed [slow
   poll(function()
     return wait_running("old").node == leader
   end, 30000, "the leader holds the singleton")
-  c:delay(nil, nil, 100) -- The leader can still write between the start of its removal and the commit.
+  -- The leader can still write between the start of its removal and the commit.
+  c:delay(nil, nil, 100)
   t.ok(deploy({ work("leader", "new", { program = "slow" }) }, { wait = false }))
   t.ok(c:remove(leader))
   wait_running("new", 60000)

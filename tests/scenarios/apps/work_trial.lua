@@ -1,5 +1,5 @@
--- A deployment succeeds only if its work runs; see job.roster. failure_rule.lua has the cases for each kind
--- of singleton, and tests/real/apps/apps.py those that are refused before the rollout.
+-- A deployment succeeds only if its work runs; see job.roster. failure_rule.lua has the cases for
+-- each kind of singleton, and tests/real/apps/apps.py those that are refused before the rollout.
 local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
 
@@ -267,8 +267,8 @@ for _, kind in ipairs { "leader", "singleton" } do
   )
 end
 
--- Runs the worker "a" on a holder, and changes it to `argv`. The holder's host loses power either before that
--- deployment, or after two nodes have loaded it. Returns the state of the new version.
+-- Runs the worker "a" on a holder, and changes it to `argv`. The holder's host loses power either
+-- before that deployment, or after two nodes have loaded it. Returns the state of the new version.
 local function change_around_power_loss(holder, moment, reboots, argv)
   local c <close> = start()
   t.ok(deploy(c, { worker("a", { nodes = { "n" .. holder } }) }))

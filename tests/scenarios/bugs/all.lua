@@ -1,5 +1,6 @@
--- Scripts that each contain one classic bug, which the setting is_corrected removes. Every test passes
--- without faults. tests/scenarios/explore.py checks that c:explore fails exactly the "buggy" ones.
+-- Scripts that each contain one classic bug, which the setting is_corrected removes. Every test
+-- passes without faults. tests/scenarios/explore.py checks that c:explore fails exactly the "buggy"
+-- ones.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
@@ -164,7 +165,7 @@ function tests.torn_update(c)
   end, 100, "the total is unchanged")
 end
 
--- ---- failing dependencies ------------------------------------------------------------------------
+-- ---- failing dependencies -----------------------------------------------------------------------
 
 local function body(request)
   return request.body
@@ -230,7 +231,7 @@ function tests.overlapping_polls(c)
   c:check_token_order { program = "apply", token = arguments }
 end
 
--- ---- progress and status -------------------------------------------------------------------------
+-- ---- progress and status ------------------------------------------------------------------------
 
 function tests.stubborn_holder(c, ttl_ms)
   c:program "daemon"
@@ -272,9 +273,10 @@ end
 
 tests.stale_problem = tests.hidden_outage
 
--- ---- operators -----------------------------------------------------------------------------------
+-- ---- operators ----------------------------------------------------------------------------------
 
--- Returns a test in which a program must run this often in the 4 s that follow the recovery from the faults.
+-- Returns a test in which a program must run this often in the 4 s that follow the recovery from
+-- the faults.
 local function check_rate(expected)
   return function(c)
     local count = 0

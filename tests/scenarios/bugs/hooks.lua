@@ -1,5 +1,6 @@
--- Scripts with one bug in an election hook or at the start of exclusive work, which the setting is_corrected
--- removes. tests/scenarios/explore.py checks that a short search finds the bugs, whenever it begins.
+-- Scripts with one bug in an election hook or at the start of exclusive work, which the setting
+-- is_corrected removes. tests/scenarios/explore.py checks that a short search finds the bugs,
+-- whenever it begins.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
@@ -18,7 +19,8 @@ local STARTS = {
   end,
 }
 
--- Defines the mocks, and returns their state. `set VALUE [NAME]` changes a lasting setting of its host.
+-- Defines the mocks, and returns their state. `set VALUE [NAME]` changes a lasting setting of its
+-- host.
 local function model_services(c)
   local world = { hosts = { {}, {}, {} }, token = 0, notices = {} }
   c:program("set", function(node, argv)

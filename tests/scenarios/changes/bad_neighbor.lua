@@ -1,4 +1,5 @@
--- Runs an app that always fails beside healthy leader-only work, which must never restart because of it.
+-- Runs an app that always fails beside healthy leader-only work, which must never restart because
+-- of it.
 local t = require "moonkeeper.test"
 local versions = require "versions"
 

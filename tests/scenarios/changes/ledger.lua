@@ -1,4 +1,5 @@
--- Writes throughout a run, and checks that each write reaches the commit hooks or lies in one of their gaps.
+-- Writes throughout a run, and checks that each write reaches the commit hooks or lies in one of
+-- their gaps.
 local mk = require "moonkeeper"
 
 local WRITE_MS = 700
@@ -46,7 +47,8 @@ function Ledger:add_member(node)
   self.joined[node.id] = #self.writes + 1
 end
 
---- Records that a version was deployed at an index. A hook that it keeps also keeps its obligations.
+--- Records that a version was deployed at an index. A hook that it keeps also keeps its
+--- obligations.
 ---@param previous changes.Version? The version that ran last, unless the app was purged.
 function Ledger:add_version(version, index, previous)
   local starts = {}
@@ -61,7 +63,8 @@ function Ledger:add_version(version, index, previous)
   self.starts[version] = starts
 end
 
---- Describes one of the first `count` writes that a commit hook has missed on a node, or returns nil.
+--- Describes one of the first `count` writes that a commit hook has missed on a node, or returns
+--- nil.
 function Ledger:find_hole(version, hook, node, count)
   local received = self.received[node.id][hook.account] or {}
   for i = self.joined[node.id] + 1, count do

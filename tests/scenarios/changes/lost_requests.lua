@@ -1,5 +1,7 @@
--- Loses single reads, writes and messages of scripts, including those of the app manager and the libraries.
--- A partition fails all requests of a node, so it rarely shows what a module does after one of them fails.
+-- Loses single reads, writes and messages of scripts, including those of the app manager and the
+-- libraries.
+-- A partition fails all requests of a node, so it rarely shows what a module does after one of them
+-- fails.
 local actions = require "moonkeeper.test.actions"
 local faults = require "moonkeeper.test.faults"
 local pick = require("versions").pick
@@ -8,8 +10,8 @@ local IS_REQUEST = { read = true, write = true, message = true }
 
 local lost_requests = {}
 
--- Calls fn, and meanwhile loses each request or its reply with the given probability. Returns when all of
--- those requests have timed out.
+-- Calls fn, and meanwhile loses each request or its reply with the given probability. Returns when
+-- all of those requests have timed out.
 function lost_requests.during(c, probability, fn)
   local last_timeout_ms = 0
   local function lose_at_random(action)

@@ -19,7 +19,8 @@ local IS_IGNORED = { clock_skew = true, script_error = true, hook_unmatched = tr
 --   elections the number of elections that the test can have caused
 --   probe     the latest value of the key that commit hooks copy
 --   written   the number of writes in the ledger when the last sample began
---   bans      { program, change, from_ms, until_ms } for each period in which removed work must not move
+--   bans      { program, change, from_ms, until_ms } for each period in which removed work must not
+--             move
 local Oracle = {}
 Oracle.__index = Oracle
 
@@ -75,8 +76,8 @@ function Oracle:list_programs()
   end
 end
 
--- Returns { program, command, edition, node, from_ms, until_ms, is_cleanup } for each run of a program, a
--- cleanup command or a unit.
+-- Returns { program, command, edition, node, from_ms, until_ms, is_cleanup } for each run of a
+-- program, a cleanup command or a unit.
 function Oracle:list_runs()
   local runs = {}
   for _, run in ipairs(self:list_programs()) do
@@ -118,7 +119,7 @@ local function describe_run(run)
   )
 end
 
--- ---- safety --------------------------------------------------------------------------------------
+-- ---- safety -------------------------------------------------------------------------------------
 
 --- Forbids the work of `old` that `new` lacks to move, from the given time until lift_bans().
 ---@param new changes.Version? Nil if the app is removed.
@@ -151,8 +152,8 @@ function Oracle:lift_bans(version)
   end
 end
 
--- Returns true if the cluster could know at that time which work a change has removed. Unless the whole app
--- is removed, some node must have loaded the new version.
+-- Returns true if the cluster could know at that time which work a change has removed. Unless the
+-- whole app is removed, some node must have loaded the new version.
 function Oracle:is_known(change, at_ms)
   if not change then
     return true
@@ -215,9 +216,10 @@ function Oracle:check_retired(node, hooks)
   end
 end
 
--- ---- the wanted state ----------------------------------------------------------------------------
+-- ---- the wanted state ---------------------------------------------------------------------------
 
--- Returns { name, content } for each file that a first deployment of the hook would write on the node.
+-- Returns { name, content } for each file that a first deployment of the hook would write on the
+-- node.
 function Oracle:list_wanted_files(hook, node, leader)
   local files = {}
   if hook.topic == "members" then
@@ -334,7 +336,8 @@ function Oracle:sample(current)
   return self:find_difference(current, runs), self:find_problem()
 end
 
---- Waits until the hosts match the versions and `status` is clear, twice in a row. No fault may be active.
+--- Waits until the hosts match the versions and `status` is clear, twice in a row. No fault may be
+--- active.
 ---@param current changes.Version[]
 function Oracle:wait_quiet(current)
   local start_ms, truthful_ms, streak = self.c:now_ms(), self.c:now_ms(), 0

@@ -1,8 +1,8 @@
 -- Checks every second that `status` reports an error if work is down, and only then.
 --
--- Work that has been down without an operator's order for 30 s beyond its documented reporting time must have
--- an error on a reachable node. No node may have one unless a fault or a broken version has been injected
--- since the cluster was last quiet.
+-- Work that has been down without an operator's order for 30 s beyond its documented reporting time
+-- must have an error on a reachable node. No node may have one unless a fault or a broken version
+-- has been injected since the cluster was last quiet.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 

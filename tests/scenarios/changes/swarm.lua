@@ -28,9 +28,9 @@ local FAULTS = {
 local pick = versions.pick
 local c, ledger, oracle, reports
 
--- Each app is { name, current, last, working, stored }: its current version unless it is removed, the same
--- unless it is purged, its latest version without a defect, and its versions by number. `has_rollout` is
--- true until the outcome of a deployment is known.
+-- Each app is { name, current, last, working, stored }: its current version unless it is removed,
+-- the same unless it is purged, its latest version without a defect, and its versions by number.
+-- `has_rollout` is true until the outcome of a deployment is known.
 local apps = {}
 -- True if the cluster was quiet before the present change, and nothing else has happened since.
 local is_undisturbed = false
@@ -79,7 +79,7 @@ local function settle()
   reports:forbid_errors()
 end
 
--- ---- changes to apps -----------------------------------------------------------------------------
+-- ---- changes to apps ----------------------------------------------------------------------------
 
 -- Records the outcome of a change that began at start_ms.
 local function adopt(app, version, start_ms)
@@ -164,7 +164,8 @@ local function roll_back(app)
   if #numbers == 0 then
     return update(app)
   end
-  if #app.stored < 10 and math.random(3) == 1 then -- An eleventh version would displace one of the others.
+  -- An eleventh version would displace one of the others.
+  if #app.stored < 10 and math.random(3) == 1 then
     is_undisturbed = false
     begin_rollout(app, next_version(app), TRIAL_MS)
     c:run_for(math.random(4000))
@@ -193,7 +194,7 @@ end
 
 local CHANGES = { update, update, update, update, deploy_broken, roll_back, reinstall }
 
--- ---- changes to members --------------------------------------------------------------------------
+-- ---- changes to members -------------------------------------------------------------------------
 
 local function pick_member()
   if math.random(2) == 1 then
@@ -249,7 +250,7 @@ local function list_lasting_hooks(changing_app, version)
   return hooks
 end
 
--- ---- steps ---------------------------------------------------------------------------------------
+-- ---- steps --------------------------------------------------------------------------------------
 
 local function change_members()
   settle()
@@ -356,8 +357,8 @@ local function force_broken()
   deploy(app, versions.spoil(app.working), 0)
 end
 
--- A broken version can become current without a trial, or if a fault keeps its work from running during the
--- trial. `status` must then say so until it is replaced.
+-- A broken version can become current without a trial, or if a fault keeps its work from running
+-- during the trial. `status` must then say so until it is replaced.
 local function correct_if_broken(app)
   local version = app.current
   if not version or not version.defect then

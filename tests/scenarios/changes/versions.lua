@@ -86,7 +86,8 @@ local function add_hook(version, topic)
     hook.name = new_name "h"
   end
   if topic == "commit" then
-    -- Replacing one unnamed hook with another cannot be told from an edit, so they share an account.
+    -- Replacing one unnamed hook with another cannot be told from an edit, so they share an
+    -- account.
     hook.cmd, hook.batch, hook.account = "set", toss() and 5 or nil, hook.name or "unnamed"
   end
   insert_anywhere(version.hooks, hook)
@@ -144,7 +145,8 @@ local function reorder(_, list)
 end
 
 local function remove(version, list)
-  local count_min = version.script == "custom" and 0 or 1 -- The bundled scripts refuse an empty list.
+  -- The bundled scripts refuse an empty list.
+  local count_min = version.script == "custom" and 0 or 1
   if #list > count_min then
     return "remove " .. label(remove_any(list))
   end

@@ -27,7 +27,8 @@ local function with_singleton(id, state, holder, token)
   return status(id, { apps = { { app = "a", singletons = { singleton } } } })
 end
 
--- Returns a session whose control records are stored in `cli.records`. Writes appear in the transcript.
+-- Returns a session whose control records are stored in `cli.records`. Writes appear in the
+-- transcript.
 local function new_cli()
   local records, version = {}, 10
   local cli = fake_cli.new {
@@ -605,8 +606,8 @@ t.it("a move reports a failed stop, but not that of an earlier order", function(
   t.match(table.concat(cli.out.parts), "cannot move web: order 11\n.*exit 1")
 end)
 
--- Removes n2, whose singleton has the given states in turn. prepare(cli, statuses) can change the replies.
--- Returns the transcript and the duration of the command.
+-- Removes n2, whose singleton has the given states in turn. prepare(cli, statuses) can change the
+-- replies. Returns the transcript and the duration of the command.
 local function remove_holder(states, prepare, flag)
   local cli, statuses = new_cli(), {}
   for i, state in ipairs(states) do

@@ -1,4 +1,5 @@
--- Tests the refusals of `moonkeeper services`. tests/systemd/service.py covers the successful commands.
+-- Tests the refusals of `moonkeeper services`. tests/systemd/service.py covers the successful
+-- commands.
 local fake_cli = require "lib.fake_cli"
 local t = require "moonkeeper.test"
 

@@ -6,8 +6,8 @@ t.requires "sim"
 
 local ORDERS = "mk.control/singleton/"
 
--- Returns a session, and the entries of the singletons in the status of n1 by name. n1 carries out an order
--- when model.obey(entry, record, version) does.
+-- Returns a session, and the entries of the singletons in the status of n1 by name. n1 carries out
+-- an order when model.obey(entry, record, version) does.
 local function new_session(...)
   local model, records, version = { entries = {}, holder_keys = {} }, {}, 10
   for _, name in ipairs { ... } do

@@ -1,4 +1,5 @@
--- The static check of scripts (lua/moonkeeper/runtime/lint.lua). tests/real covers `moonkeeper lint`.
+-- The static check of scripts (lua/moonkeeper/runtime/lint.lua). tests/real covers
+-- `moonkeeper lint`.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local t = require "moonkeeper.test"
@@ -310,7 +311,8 @@ both: ok
 ]=]
 )
 
--- Each line of `warned` must cause one warning that matches the pattern, and no line of `correct` any.
+-- Each line of `warned` must cause one warning that matches the pattern, and no line of `correct`
+-- any.
 -- The line replaces the %s in `template`.
 local function check_forms(name, pattern, cases)
   t.it(name, function()

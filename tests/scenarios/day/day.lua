@@ -1,5 +1,6 @@
 -- A day with routine maintenance and five incidents, without its quiet hours. The test checks every
--- notification, and prints the samples from which tests/interop/day.py derives the Prometheus alerts.
+-- notification, and prints the samples from which tests/interop/day.py derives the Prometheus
+-- alerts.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 

@@ -1,5 +1,5 @@
--- The app manager: a rollout always ends, all nodes then run the current version, and a broken version never
--- becomes current.
+-- The app manager: a rollout always ends, all nodes then run the current version, and a broken
+-- version never becomes current.
 local t = require "moonkeeper.test"
 local wait_healthy = require "lib.wait_healthy"
 
@@ -26,7 +26,8 @@ local function wait(c, message, condition)
   end, 120000, message)
 end
 
--- Deploys the label "two" over "one" under faults. Returns the cluster and the label that is then current.
+-- Deploys the label "two" over "one" under faults. Returns the cluster and the label that is then
+-- current.
 local function explore_rollout(config)
   local c = t.cluster {}
   c:allow_errors "cannot start"

@@ -1,5 +1,5 @@
--- The rule of failure_rule.lua under combined faults: while hosts break and operators move work, it stays up
--- on a healthy host, and `status` reports any outage.
+-- The rule of failure_rule.lua under combined faults: while hosts break and operators move work, it
+-- stays up on a healthy host, and `status` reports any outage.
 local Work = require "lib.exclusive_work"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"

@@ -1,4 +1,5 @@
--- After any faults, callbacks bring every host up to date, and are errors in `status` while they cannot.
+-- After any faults, callbacks bring every host up to date, and are errors in `status` while they
+-- cannot.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 

@@ -1,12 +1,14 @@
--- A slot is never started more often than the retry limit allows, and is skipped only as the configured
--- policy requires. Each process receives its slot as an argument, so the runs identify every start.
+-- A slot is never started more often than the retry limit allows, and is skipped only as the
+-- configured policy requires. Each process receives its slot as an argument, so the runs identify
+-- every start.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 local tasks = require "lib.tasks"
 
--- Checks that the run records cover consecutive slots and match the processes that were started. An attempt
--- that cannot start has no process, so the tests exclude that fault. Any other can make a program fail.
+-- Checks that the run records cover consecutive slots and match the processes that were started. An
+-- attempt that cannot start has no process, so the tests exclude that fault. Any other can make a
+-- program fail.
 local function check_runs(c, name, runs, retries, policy)
   local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
   for _, run in ipairs(runs) do
@@ -86,7 +88,8 @@ t.describe("bundled:cron", function()
           active = active + (run.ended_ms and 0 or 1)
         end
       end
-      -- A job has no slots until a leader has stored it, which the faults can delay until near the end.
+      -- A job has no slots until a leader has stored it, which the faults can delay until near the
+      -- end.
       return active == 0 and #runs.kill >= 2
     end, 30 * cron.MINUTE, "two slots pass and all runs finish")
     check_runs(

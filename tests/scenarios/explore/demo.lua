@@ -1,4 +1,5 @@
--- The job of `moonkeeper demo` runs on one node, never goes back to an earlier step, and always resumes.
+-- The job of `moonkeeper demo` runs on one node, never goes back to an earlier step, and always
+-- resumes.
 local t = require "moonkeeper.test"
 
 t.it("bundled:demo resumes from its checkpoint", function()

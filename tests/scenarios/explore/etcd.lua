@@ -1,5 +1,5 @@
--- Compare-and-swap through the etcd API: no increment is lost or applied twice, and an error that says
--- nothing about the outcome is never reported as a failed comparison.
+-- Compare-and-swap through the etcd API: no increment is lost or applied twice, and an error that
+-- says nothing about the outcome is never reported as a failed comparison.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 

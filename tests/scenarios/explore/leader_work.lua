@@ -14,7 +14,8 @@ local function explore(limits, max_faults)
   c:explore { for_ms = 5000, runs = 160, max_faults = max_faults }
 end
 
--- If the work has failed on all available nodes, the pause between elections can delay it for longer.
+-- If the work has failed on all available nodes, the pause between elections can delay it for
+-- longer.
 t.it("mk.while_leader makes progress", function()
   explore({ max_outage_ms = 45000 }, 2)
 end)

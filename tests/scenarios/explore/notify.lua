@@ -1,5 +1,5 @@
--- Every committed event is delivered, and none is resent after its delivery record is committed. The checks
--- use the test server's request log.
+-- Every committed event is delivered, and none is resent after its delivery record is committed.
+-- The checks use the test server's request log.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 local wait_healthy = require "lib.wait_healthy"

@@ -1,4 +1,5 @@
--- No part of a service ever runs on two hosts, and it returns to the preferred node after the faults.
+-- No part of a service ever runs on two hosts, and it returns to the preferred node after the
+-- faults.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local Hosts = require "lib.systemd_hosts"
@@ -28,7 +29,8 @@ end
 
 t.it("bundled:service runs a group on one host", function()
   local hosts <close> = start()
-  -- The model cannot tell that a host without power has lost its parts, but their lifetimes end anyway.
+  -- The model cannot tell that a host without power has lost its parts, but their lifetimes end
+  -- anyway.
   hosts.c:explore { for_ms = 10000, exclude = RELOCATING_FAULTS, runs = 320 }
   hosts:wait_running(1, PARTS, 30000)
   hosts.c:run_for(10000)

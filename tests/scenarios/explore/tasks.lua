@@ -80,8 +80,8 @@ t.describe("tasks", function()
     t.ok(c:drain(3))
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
 
-  -- The faults exclude those whose interrupted attempts do not count. The runs of "greets" are short
-  -- enough for results and claims to share a command.
+  -- The faults exclude those whose interrupted attempts do not count. The runs of "greets" are
+  -- short enough for results and claims to share a command.
   t.it("start at most 1 + retries times, and always reach a final state", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2, lease_ms = 1400 })
     tasks.start(c)

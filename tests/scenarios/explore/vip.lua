@@ -1,4 +1,5 @@
--- Two hosts never have an address at the same time, and it returns to the preferred node after the faults.
+-- Two hosts never have an address at the same time, and it returns to the preferred node after the
+-- faults.
 local t = require "moonkeeper.test"
 local Network = require "lib.vip_network"
 local RELOCATING_FAULTS = require "lib.relocating_faults"
@@ -10,7 +11,8 @@ local SETTINGS = { address = ADDRESS .. "/24", interface = "eth0", prefer = { "n
 t.it("bundled:vip assigns an address to one host", function()
   local net <close> = Network.new { SETTINGS }
   net.c:start()
-  -- The model cannot tell that a host without power has lost its addresses, but their lifetime ends anyway.
+  -- The model cannot tell that a host without power has lost its addresses, but their lifetime ends
+  -- anyway.
   net.c:explore { for_ms = 10000, exclude = RELOCATING_FAULTS, runs = 320 }
   net:wait_holder(ADDRESS, 1, 30000)
   net.c:run_for(10000)
@@ -56,8 +58,8 @@ t.it("an address that is not exclusive stays available, whichever nodes are cut 
   t.ok(holder:eval "is_first_start = true return true")
   c:explore { for_ms = 10000, faults = { "partition", "transfer" }, runs = 160 }
   c:run_for(5000)
-  -- A successor that loses its quorum spends a second on the record of its start. With --schedule, any
-  -- fault can occur, and the crash of a holder leaves a longer gap.
+  -- A successor that loses its quorum spends a second on the record of its start. With --schedule,
+  -- any fault can occur, and the crash of a holder leaves a longer gap.
   local gap_ms = holder:eval "return is_first_start" and 1100 or 3000
   local covered_ms = net.periods[1].from_ms
   for _, period in ipairs(net.periods) do

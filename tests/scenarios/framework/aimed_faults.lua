@@ -1,4 +1,5 @@
--- c:wait_action, c:inject and the behavior of c:explore in a single run. explore.py tests the search.
+-- c:wait_action, c:inject and the behavior of c:explore in a single run. explore.py tests the
+-- search.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

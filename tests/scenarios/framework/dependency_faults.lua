@@ -48,7 +48,8 @@ local function call(id, kind)
   return t.ok(c:node(id):eval(CALLS[kind])), (c:now_ms() - start_ms) // 1000
 end
 
--- The columns are the outcome, its seconds, and the effects when the call returns and when the fault ends.
+-- The columns are the outcome, its seconds, and the effects when the call returns and when the
+-- fault ends.
 for _, case in ipairs {
   { { fault = "http_error", kind = "http" }, "503", 0, 0, 0 },
   { { fault = "refuse", kind = "http" }, "unreachable", 0, 0, 0 },

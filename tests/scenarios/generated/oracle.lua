@@ -1,5 +1,5 @@
--- Checks the guarantees by what a user can see: programs, requests, keys, locks and `status`. It never
--- looks at a script.
+-- Checks the guarantees by what a user can see: programs, requests, keys, locks and `status`. It
+-- never looks at a script.
 local Network = require "lib.vip_network"
 local Systemd = require "moonkeeper.test.hosts.systemd"
 local mk = require "moonkeeper"
@@ -50,7 +50,7 @@ function oracle.find_last_run(c)
   return last
 end
 
--- ---- exclusion -----------------------------------------------------------------------------------
+-- ---- exclusion ----------------------------------------------------------------------------------
 
 --- Checks that no two programs have overlapped. The program `work container` leaves a container
 --- behind, which runs until `clean` succeeds on its host or the host loses power.
@@ -90,7 +90,7 @@ function oracle.check_fencing(c)
   until not page.next
 end
 
--- ---- stalls --------------------------------------------------------------------------------------
+-- ---- stalls -------------------------------------------------------------------------------------
 
 --- Checks that a run is still in progress.
 function oracle.check_survival(c, run)
@@ -118,7 +118,7 @@ function oracle.check_lock_is_granted(c)
   t.ok(not err or err.code == "timeout", err)
 end
 
--- ---- delivery ------------------------------------------------------------------------------------
+-- ---- delivery -----------------------------------------------------------------------------------
 
 --- Describes a key that the receiver has not accepted, or returns nil.
 ---@param delivers "once"|"every_node"

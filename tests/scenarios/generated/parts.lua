@@ -20,8 +20,8 @@
 ---@field poke fun(node: t.Node, key: string)? Causes a call, if a write under "in/" does not.
 
 -- The traits:
---   task        the work is a task, which waits for its children and runs its deferred functions when the
---               chain returns;
+--   task        the work is a task, which waits for its children and runs its deferred functions
+--               when the chain returns;
 --   timers      timers belong to the work;
 --   callbacks   the programs of callbacks run under the leases of the work;
 --   holder      holder:release() stops the work;
@@ -43,7 +43,7 @@ parts.CHECKS = {
   "local ok, err = %s\nif not ok then error(err) end",
 }
 
--- ---- tasks ---------------------------------------------------------------------------------------
+-- ---- tasks --------------------------------------------------------------------------------------
 
 parts.HELPERS = {
   { "$check $next(arg)" },
@@ -152,7 +152,7 @@ parts.ENDINGS = {
   { "mk.task.spawn($next, arg)\nmk.task.sleep($ms)\n$check arg:release()", needs = "holder" },
 }
 
--- ---- exclusive programs --------------------------------------------------------------------------
+-- ---- exclusive programs -------------------------------------------------------------------------
 
 -- Top-level code that calls the chain, but does not make it exclusive.
 parts.CALLBACKS = {
@@ -343,7 +343,7 @@ parts.PROGRAMS = {
   },
 }
 
--- ---- delivery ------------------------------------------------------------------------------------
+-- ---- delivery -----------------------------------------------------------------------------------
 
 local EVERY_NODE = { task = true, every_node = true }
 local SUBSCRIPTION = { task = true, timers = true }

@@ -1,4 +1,5 @@
--- Tests the machine, cmd and fields options of commit hooks, and the reuse of tasks across hook calls.
+-- Tests the machine, cmd and fields options of commit hooks, and the reuse of tasks across hook
+-- calls.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 

@@ -1,4 +1,5 @@
--- Hooks receive the events of the current election once for each start of their app, whenever that is.
+-- Hooks receive the events of the current election once for each start of their app, whenever that
+-- is.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 

@@ -1,4 +1,5 @@
--- The hooks for state events run in order and are repeated, so their last call describes the present.
+-- The hooks for state events run in order and are repeated, so their last call describes the
+-- present.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 
@@ -10,8 +11,8 @@ local ONCE = { modes = { "sim" }, timeout_ms = 300000 }
 local LOCAL, DEPLOYED = apps.configured(SCRIPT), apps.deployed(SCRIPT)
 local RETRY_MAX_MS, TIMEOUT_MS = 10000, 5000
 
--- Starts a cluster and a proxy. proxy.reports has the accepted reports of each node. proxy.delay_ms has the
--- processing time by event, and proxy.rejects the events that are refused.
+-- Starts a cluster and a proxy. proxy.reports has the accepted reports of each node. proxy.delay_ms
+-- has the processing time by event, and proxy.rejects the events that are refused.
 local function start(app, config, n)
   local proxy = { reports = { {}, {}, {} }, delay_ms = {}, rejects = {} }
   local c = app.start({ n = n or 3 }, config, function(c)
@@ -396,7 +397,8 @@ t.describe("a removed member", function()
   t.it("waits for all calls of a slow demotion [slow]", function()
     local c <close>, proxy = start(DEPLOYED, { events = { "role_change", "step_down" } })
     local id = c:wait_leader().id
-    proxy.delay_ms = { role_change = 4500, step_down = 4500 } -- Together, they exceed the limit of 5 s.
+    -- Together, they exceed the limit of 5 s.
+    proxy.delay_ms = { role_change = 4500, step_down = 4500 }
     t.ok(c:remove(id))
     c:run_until(function()
       return not c:node(id):alive()
@@ -448,7 +450,8 @@ t.describe("a removed member", function()
 end)
 
 t.describe("a shutdown", function()
-  -- Stops a leader whose hooks have a timeout of 60 s. Returns the time that it takes, and the last report.
+  -- Stops a leader whose hooks have a timeout of 60 s. Returns the time that it takes, and the last
+  -- report.
   local function stop(events, prepare, n)
     local c <close>, proxy = start(LOCAL, { events = events, timeout_ms = 60000 }, n)
     proxy.forget()

@@ -45,7 +45,8 @@ t.describe("webhook.lua", function()
           c:crash(leader.id)
         end
       end
-      -- The winner of a close election can be replaced at once, so there may be more than two terms.
+      -- The winner of a close election can be replaced at once, so there may be more than two
+      -- terms.
       for term, count in pairs(count_by_term(c)) do
         t.eq(count, 1, "requests for term " .. term)
       end

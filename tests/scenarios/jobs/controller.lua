@@ -4,8 +4,8 @@ local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 
 -- Overlapping runs are detected independently of the script. The simulator records every process.
--- Real processes take a lock and exit with status 99 if it is already held. Each task locks a directory of
--- the source tree, because flock would create a missing file there.
+-- Real processes take a lock and exit with status 99 if it is already held. Each task locks a
+-- directory of the source tree, because flock would create a missing file there.
 local DIRECTORIES = { "apps", "cli", "hooks", "jobs", "leases", "raft" }
 
 local function submit(c, mode, i)

@@ -1,5 +1,5 @@
--- The setting `cleanup` of workers, cron jobs and tasks. The program "client" starts a container, which
--- runs until the program "remove" has succeeded on the same node.
+-- The setting `cleanup` of workers, cron jobs and tasks. The program "client" starts a container,
+-- which runs until the program "remove" has succeeded on the same node.
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 local process_slots = require "lib.process_slots"

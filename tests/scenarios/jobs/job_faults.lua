@@ -1,5 +1,5 @@
--- One table of faults and their outcomes, for cron and both kinds of tasks. The apps are deployed and have
--- the default timeouts. scripts/README.md documents the same table.
+-- One table of faults and their outcomes, for cron and both kinds of tasks. The apps are deployed
+-- and have the default timeouts. scripts/README.md documents the same table.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -12,8 +12,9 @@ local function each_node(c, action)
   end
 end
 
--- `effect` is what the fault does to the attempt: "none", "planned" (stopped, and not counted) or "lost".
--- `signal` ends its program, and `within_ms` limits the time from the fault to the next start.
+-- `effect` is what the fault does to the attempt: "none", "planned" (stopped, and not counted) or
+-- "lost". `signal` ends its program, and `within_ms` limits the time from the fault to the next
+-- start.
 local FAULTS = {
   {
     name = "leadership transfers",

@@ -1,4 +1,5 @@
--- The files in which a node keeps the output of attempts. tests/real/jobs/job_logs.py tests the subcommands.
+-- The files in which a node keeps the output of attempts. tests/real/jobs/job_logs.py tests the
+-- subcommands.
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 

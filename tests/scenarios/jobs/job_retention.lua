@@ -1,4 +1,5 @@
--- Tests the budget that the finished runs of all queues share, and the end of removed kinds and queues.
+-- Tests the budget that the finished runs of all queues share, and the end of removed kinds and
+-- queues.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

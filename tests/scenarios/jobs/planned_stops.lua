@@ -47,7 +47,8 @@ local CALLERS = {
   ["a subscription"] = { "mk.kv.subscribe('s', 'k', fn)", check = function() end },
 }
 
--- Returns the number of calls. The program fails if it is stopped, and the first one exits with `code`.
+-- Returns the number of calls. The program fails if it is stopped, and the first one exits with
+-- `code`.
 local function count_calls(caller, stop, body, code)
   local source = [[
     local function send() return mk.exec.run({ "send" }, { check = true }) end

@@ -1,4 +1,5 @@
--- Submission, ordering, retention and broken hosts in the job engine. job_faults.lua covers node failures.
+-- Submission, ordering, retention and broken hosts in the job engine. job_faults.lua covers node
+-- failures.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local cron = require "lib.cron"
@@ -655,7 +656,8 @@ t.describe("a run that is interrupted in a deferred function", function()
     t.ok(c:reload(1, { force = true }))
   end
 
-  -- Returns the number of attempts until the run is done. In the first, the program exits with `code`.
+  -- Returns the number of attempts until the run is done. In the first, the program exits with
+  -- `code`.
   local function count_attempts(interrupt, code)
     local c <close> = t.cluster { n = 1, scripts = { APP } }
     c:allow_errors "send failed"

@@ -1,4 +1,5 @@
--- Placement, operator commands, maintenance and scale of the bundled cron script, with the default timeouts.
+-- Placement, operator commands, maintenance and scale of the bundled cron script, with the default
+-- timeouts.
 local process_slots = require "lib.process_slots"
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
@@ -8,7 +9,8 @@ t.requires "sim"
 
 local MINUTE = cron.MINUTE
 local OPTIONS = { timeout_ms = cron.HOUR }
-local RESTART = "unused" -- a value of handlers_dir, because a change of that setting restarts the app
+-- a value of handlers_dir, because a change of that setting restarts the app
+local RESTART = "unused"
 
 -- Returns a job that runs the program of the same name, by default only on request.
 local function job(name, options)
@@ -445,7 +447,8 @@ t.describe("maintenance", function()
     OPTIONS
   )
 
-  -- The other nodes wait for a saved result for about 40 s, which is half of the time to this job's slot.
+  -- The other nodes wait for a saved result for about 40 s, which is half of the time to this job's
+  -- slot.
   local function impatient_job()
     return job("a", { retries = 1, schedule = "1 12 * * *" })
   end

@@ -503,7 +503,8 @@ t.describe("a task", function()
     submit(c, { nodes = { "n3" } })
     wait_problem(c, 1, "tasks/stranded/tasks/a", "1 task of kind a in the queue")
     unload_leader(c)
-    tasks.wait(c, tasks.submit(c, { kind = "a" }), "done") -- The leader has no role in running tasks.
+    -- The leader has no role in running tasks.
+    tasks.wait(c, tasks.submit(c, { kind = "a" }), "done")
   end, OPTIONS)
 end)
 

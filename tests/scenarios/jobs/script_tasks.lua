@@ -153,7 +153,8 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode)
     c:set_wall(nil, 1700000000000)
     local leader = tasks.start(c)
-    c:set_wall(leader.id, 1700000000000 - 3600000) -- The retry time is computed from the followers' clocks.
+    -- The retry time is computed from the followers' clocks.
+    c:set_wall(leader.id, 1700000000000 - 3600000)
     tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
   end, { seeds = 3, modes = { "sim" } })
 

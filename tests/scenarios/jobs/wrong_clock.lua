@@ -1,5 +1,6 @@
--- A leader whose wall clock differs from that of the majority by more than a minute starts no scheduled run.
--- While no majority is known, a new leader that its peers contradict waits for up to 30 s.
+-- A leader whose wall clock differs from that of the majority by more than a minute starts no
+-- scheduled run. While no majority is known, a new leader that its peers contradict waits for up to
+-- 30 s.
 local cron = require "lib.cron"
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
@@ -23,7 +24,8 @@ local function set_error(c, id, error_ms)
   c:set_wall(id, c:node(3):eval "mk.time.wall_ms()" + error_ms)
 end
 
--- Schedules a cron run, a task and a backup for midnight. Returns a function that counts their starts.
+-- Schedules a cron run, a task and a backup for midnight. Returns a function that counts their
+-- starts.
 local function schedule_work(c)
   local function deploy(name, config)
     t.ok(c:deploy(name, "bundled:" .. name, { config = config, trial_ms = 0 }))

@@ -62,8 +62,8 @@ t.describe("a counter never goes back", function()
   end
 end)
 
--- A lock does not notice for a second that its key has been deleted. The writes in that time show which
--- holder fences them.
+-- A lock does not notice for a second that its key has been deleted. The writes in that time show
+-- which holder fences them.
 t.describe("the fence of a write", function()
   local PROLOGUE = [[
     local queue = mk.queue "jobs"
@@ -329,7 +329,8 @@ t.describe("a write with forward = false", function()
 end)
 
 t.describe("the hook of a deposed leader", function()
-  -- The first leader is cut off before it writes. The wait decides whether it has stepped down by then.
+  -- The first leader is cut off before it writes. The wait decides whether it has stepped down by
+  -- then.
   local function depose(condition, event, body, wait_ms)
     local source = [[
       local function write(opts) assert(mk.kv.set("leader", mk.info().id, opts)) end

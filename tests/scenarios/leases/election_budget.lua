@@ -27,7 +27,8 @@ local function hold_elections(c, holder)
   end
 end
 
--- Returns the error of a singleton with these settings, or nil after checking that it outlasts elections.
+-- Returns the error of a singleton with these settings, or nil after checking that it outlasts
+-- elections.
 local function try_role(election_ms, ttl_ms, timeouts)
   local c <close> = t.cluster { election_ms = election_ms }
   c:program "work"

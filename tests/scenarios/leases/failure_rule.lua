@@ -1,9 +1,10 @@
 -- One table of faults and outcomes for every kind of work that keeps running. The rule:
 --
---   Work that fails moves to the next eligible node. If it has failed on all of them, they retry with
---   backoff. After 10 s without working, `status` reports an error.
+--   Work that fails moves to the next eligible node. If it has failed on all of them, they retry
+--   with backoff. After 10 s without working, `status` reports an error.
 --
--- To test another kind, add it to lib/exclusive_work.lua. explore/availability.lua combines the faults.
+-- To test another kind, add it to lib/exclusive_work.lua. explore/availability.lua combines the
+-- faults.
 local Work = require "lib.exclusive_work"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -43,8 +44,8 @@ local function poison(work, c, for_ms)
   return crashes
 end
 
--- Each row has a fault, its outcome and the test. Rows with `needs_singleton` do not apply to leader-only
--- work, which has no orders and no placement.
+-- Each row has a fault, its outcome and the test. Rows with `needs_singleton` do not apply to
+-- leader-only work, which has no orders and no placement.
 local TABLE = {
   { "the holder breaks", "the work moves", break_holder, is_quick = true },
 

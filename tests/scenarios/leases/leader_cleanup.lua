@@ -8,7 +8,8 @@ t.requires "sim"
 
 local SCRIPT, DEFERRER =
   "tests/scenarios/scripts/promoter.lua", "tests/scenarios/scripts/deferrer.lua"
-local UNDO_MS, DEFAULT_TIMEOUT_MS = 8000, 10000 -- Both exceed the grace period and a transfer's timeout.
+-- Both exceed the grace period and a transfer's timeout.
+local UNDO_MS, DEFAULT_TIMEOUT_MS = 8000, 10000
 
 local function wait_run(c, name, nth)
   return c:run_until(function()

@@ -1,4 +1,5 @@
--- The decision whether a failure moves the leadership. failing_leader_work.lua tests it in a cluster.
+-- The decision whether a failure moves the leadership. failing_leader_work.lua tests it in a
+-- cluster.
 local rule = require "moonkeeper.apps.leadership.rule"
 local t = require "moonkeeper.test"
 local waits = require "moonkeeper.apps.leadership.waits"

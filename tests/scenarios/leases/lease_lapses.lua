@@ -1,4 +1,5 @@
--- When work stops because its lease has run out, the event names the stall and the setting to raise.
+-- When work stops because its lease has run out, the event names the stall and the setting to
+-- raise.
 local cron = require "lib.cron"
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"

@@ -12,8 +12,8 @@ local function start()
   return c, c:node(c:wait_leader().id % 3 + 1)
 end
 
--- Starts tasks that each hold a lease, at different times. They are listed in the globals `leases` and
--- `owners`.
+-- Starts tasks that each hold a lease, at different times. They are listed in the globals `leases`
+-- and `owners`.
 local function grant(node, count, ttl_ms)
   t.ok(node:eval(
     [[

@@ -1,4 +1,5 @@
--- Rules of the lease library that depend on the order of a few steps. singletons.lua tests it under faults.
+-- Rules of the lease library that depend on the order of a few steps. singletons.lua tests it under
+-- faults.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local observe = require "lib.observer"
@@ -65,8 +66,8 @@ t.it("a singleton is reported as missing only 3 s after its last holder was seen
 end)
 
 t.describe("the supervisor of a cleanup command", function()
-  -- Returns the module, a lease, and a fake core whose supervisors exit when they receive a signal or when
-  -- the test sends a status to core.exits.
+  -- Returns the module, a lease, and a fake core whose supervisors exit when they receive a signal
+  -- or when the test sends a status to core.exits.
   local function new_lease()
     local core =
       fakes.extend("moonkeeper.core", { calls = {}, exits = mk.task.channel(9), count = 0 })

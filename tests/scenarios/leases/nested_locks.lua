@@ -1,4 +1,5 @@
--- A request for a lock whose holder is waiting for that request raises an error instead of waiting forever.
+-- A request for a lock whose holder is waiting for that request raises an error instead of waiting
+-- forever.
 local app = require "lib.source_app"
 local t = require "moonkeeper.test"
 
@@ -9,7 +10,8 @@ local OUTER = {
   ["lock.acquire"] = "local lock <close> = assert(mk.lock.acquire 'l') body()",
 }
 
--- Returns the notes of a task that calls body() under the lock "l", and then checks that the lock is free.
+-- Returns the notes of a task that calls body() under the lock "l", and then checks that the lock
+-- is free.
 local function run(outer, body)
   local c <close> = app.start(([[
     local function inner() local _ <close> = assert(mk.lock.acquire "l") note "acquired" end

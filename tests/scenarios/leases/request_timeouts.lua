@@ -3,7 +3,8 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- Each context calls probe(), which waits until the test has injected its fault, and then times a request.
+-- Each context calls probe(), which waits until the test has injected its fault, and then times a
+-- request.
 local PRELUDE = [[
   blocked, waited_ms = blocked or mk.task.event(), waited_ms or {}
   local function probe()

@@ -34,8 +34,8 @@ local function make_leader(c, id)
   c:run_for(100)
 end
 
--- Waits for a run and checks that the previous run had stopped and been cleaned up before the new one
--- started.
+-- Waits for a run and checks that the previous run had stopped and been cleaned up before the new
+-- one started.
 local function expect_takeover(c, number, timeout_ms)
   local new, old, undo = wait_for_run(c, number, timeout_ms), c:programs("work")[number - 1], nil
   for _, run in ipairs(c:programs "undo") do

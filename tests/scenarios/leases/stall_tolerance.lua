@@ -1,4 +1,5 @@
--- Work with a default lease survives every stall of stall_tolerance_ms, and never runs twice at once.
+-- Work with a default lease survives every stall of stall_tolerance_ms, and never runs twice at
+-- once.
 local Stalls = require "lib.stalls"
 local t = require "moonkeeper.test"
 

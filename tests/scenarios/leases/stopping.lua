@@ -1,11 +1,13 @@
--- A planned stop honors a grace period that is longer than every other time limit. A failure does not.
+-- A planned stop honors a grace period that is longer than every other time limit. A failure does
+-- not.
 local singleton = require "lib.singleton"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
 
 local SCRIPT = "tests/scenarios/scripts/slow_to_stop.lua"
-local GRACE_MS, STOP_MS = 600000, 70000 -- The longest other limit is 60 s, for a change of the configuration.
+-- The longest other limit is 60 s, for a change of the configuration.
+local GRACE_MS, STOP_MS = 600000, 70000
 local OPTIONS = { timeout_ms = 200000 }
 
 local function config(kind, grace_ms)

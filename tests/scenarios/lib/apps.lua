@@ -1,5 +1,6 @@
--- Runs a scenario once with a local app and once with a deployed app. A local app starts before the first
--- election, and a deployed app only after its node has caught up, so hooks must be tested in both ways.
+-- Runs a scenario once with a local app and once with a deployed app. A local app starts before the
+-- first election, and a deployed app only after its node has caught up, so hooks must be tested in
+-- both ways.
 local t = require "moonkeeper.test"
 
 local apps = {}
@@ -61,9 +62,11 @@ end
 
 -- Like t.it, but calls fn(app, mode) in two tests. `app` has these members:
 --   kind                               "local" or "deployed"
---   start(options, config, prepare?)   returns a running cluster; calls prepare(c) before starting it
+--   start(options, config, prepare?)   returns a running cluster; calls prepare(c) before starting
+--                                      it
 --   update(c, config)                  reloads or redeploys the script with a new configuration
---   reconfigure(c, config)             likewise, for a configuration that the script applies in place
+--   reconfigure(c, config)             likewise, for a configuration that the script applies in
+--                                      place
 function apps.it(name, script, fn, test_options)
   for _, way in ipairs { Local, Deployed } do
     t.it(("%s (%s app)"):format(name, way.kind), function(mode)

@@ -29,8 +29,8 @@ function Archive:problem(id, code)
   end
 end
 
---- Returns a running cluster and its archive. The archive refuses the labels in the set `down`, and takes
---- `delay_ms` for each request. See lib.apps for the first argument.
+--- Returns a running cluster and its archive. The archive refuses the labels in the set `down`, and
+--- takes `delay_ms` for each request. See lib.apps for the first argument.
 function archive.start(app, options, config)
   local self = setmetatable({ received = {}, down = {} }, Archive)
   self.c = app.start(options, config, function(c)

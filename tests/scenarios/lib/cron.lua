@@ -71,7 +71,8 @@ function cron.request(c, job)
   t.ok(cron.command(c, "submit", { kind = job, slot = slot }))
 end
 
--- Returns the run records of a job as `moonkeeper cron history` prints them, each with its mk.Run as `raw`.
+-- Returns the run records of a job as `moonkeeper cron history` prints them, each with its mk.Run
+-- as `raw`.
 function cron.runs(c, job)
   local runs, page = {}, {}
   repeat

@@ -1,5 +1,5 @@
--- The warning frequent_elections outlasts its cause by ten minutes, so a check for a clear status must accept
--- it where the test has caused it, and only there.
+-- The warning frequent_elections outlasts its cause by ten minutes, so a check for a clear status
+-- must accept it where the test has caused it, and only there.
 local elections = {}
 
 -- The warning needs three ended leaderships besides the first.

@@ -7,10 +7,11 @@ local ADDRESS, UNIT, URL = "10.0.0.100", "nginx.service", "http://127.0.0.1/"
 local FIRST_MOVE_MS, SECOND_MOVE_MS, ROUND_MS = 13000, 44000, 290000
 local BAD_CHECK = { check = { http = "http://127.0.0.1:8/" } }
 
--- `name` is that of the singleton. The work runs the program "web", or else has a `part` on its host. `list`
--- is the setting that has the `entry`. `detect_ms` is the time that an attempt on a broken host can take
--- beyond 1 s, and `host_failure_ms` is the longest interruption after a host failure. `typo` has settings
--- with which the work runs nowhere. The other durations replace the defaults of failure_rule.lua.
+-- `name` is that of the singleton. The work runs the program "web", or else has a `part` on its
+-- host. `list` is the setting that has the `entry`. `detect_ms` is the time that an attempt on a
+-- broken host can take beyond 1 s, and `host_failure_ms` is the longest interruption after a host
+-- failure. `typo` has settings with which the work runs nowhere. The other durations replace the
+-- defaults of failure_rule.lua.
 local KINDS = {
   singleton = {
     name = "web",
@@ -131,7 +132,8 @@ function Work:set_broken(...)
   end
 end
 
--- Returns the causes, or another field, of the problems of all nodes that have a severity, one per line.
+-- Returns the causes, or another field, of the problems of all nodes that have a severity, one per
+-- line.
 function Work:problems(severity, field)
   local causes = {}
   for _, node in ipairs(self.c:nodes()) do
@@ -162,8 +164,8 @@ function Work:move(id)
   control(self, self.kind.name, { token = holder.version, node = "n" .. id, user = "ann" })
 end
 
--- Deploys the work with additional settings, and returns the results of c:deploy(). Further arguments are
--- other entries of its list.
+-- Deploys the work with additional settings, and returns the results of c:deploy(). Further
+-- arguments are other entries of its list.
 function Work:try_deploy(settings, ...)
   local entry = {}
   for _, source in ipairs { self.kind.entry or {}, settings or {} } do

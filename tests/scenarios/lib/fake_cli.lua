@@ -1,5 +1,5 @@
--- Runs the Lua subcommands against prepared replies, to cover cluster states that are difficult to create.
--- tests/real covers the C primitives, which this module replaces.
+-- Runs the Lua subcommands against prepared replies, to cover cluster states that are difficult to
+-- create. tests/real covers the C primitives, which this module replaces.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local transcript = require "lib.transcript"
@@ -237,8 +237,8 @@ local function parse(words)
   return args, flags, is_command
 end
 
--- Runs each command line and adds it, its output and any nonzero exit code to the transcript. A flag with a
--- value must have the form --NAME=VALUE.
+-- Runs each command line and adds it, its output and any nonzero exit code to the transcript. A
+-- flag with a value must have the form --NAME=VALUE.
 function Session:run(...)
   for _, line in ipairs { ... } do
     local words = {}
@@ -277,9 +277,10 @@ function Session:expect(text)
   self.out:expect(text)
 end
 
--- Returns a session; call this once per test. `replies` has a value or a function for each RPC method, for
--- each "MACHINE COMMAND", and for each "METHOD ENDPOINT". `primitives` extends moonkeeper.cli.core. The
--- transcript marks standard error with "!", and lists the requests other than common reads after ">".
+-- Returns a session; call this once per test. `replies` has a value or a function for each RPC
+-- method, for each "MACHINE COMMAND", and for each "METHOD ENDPOINT". `primitives` extends
+-- moonkeeper.cli.core. The transcript marks standard error with "!", and lists the requests other
+-- than common reads after ">".
 function fake_cli.new(replies, primitives)
   local core = {
     EXIT_ERROR = 1,

@@ -17,8 +17,8 @@ function fakes.start(fn, ...)
   return table.unpack(results, 2, results.n)
 end
 
--- Loads a module, and any dependencies that the test runner has not loaded, with replacements for other
--- modules. Each test runs in its own process, so the result affects no other test.
+-- Loads a module, and any dependencies that the test runner has not loaded, with replacements for
+-- other modules. Each test runs in its own process, so the result affects no other test.
 function fakes.require(name, replacements)
   local originals = {}
   for replaced, fake in pairs(replacements) do

@@ -63,8 +63,8 @@ function modules.new_node()
   return node
 end
 
--- Checks a transcript whose commands are Lua expressions or statements. They can use the module as `m`,
--- the fake API as `node`, and the time on its clocks as `NOW`.
+-- Checks a transcript whose commands are Lua expressions or statements. They can use the module as
+-- `m`, the fake API as `node`, and the time on its clocks as `NOW`.
 function modules.check(module, name, text)
   t.it(("%s %s"):format(module, name), function()
     local node = modules.new_node()

@@ -21,7 +21,8 @@ function notices.cluster(mode, config, options)
   }
   o.script = nil
   local c = t.cluster(o)
-  c:http_server("http://witness.example/", { latency_ms = 0, faults = {} }) -- It is a part of the test.
+  -- It is a part of the test.
+  c:http_server("http://witness.example/", { latency_ms = 0, faults = {} })
   return c
 end
 
@@ -52,8 +53,8 @@ function notices.logged(c)
   return found
 end
 
--- Returns a map from event ID to the time at which a node first applied the entry that marks the event
--- as accepted.
+-- Returns a map from event ID to the time at which a node first applied the entry that marks the
+-- event as accepted.
 function notices.committed(c)
   local at = {}
   for _, request in ipairs(c:http_requests()) do
@@ -79,13 +80,14 @@ local function has_crashed(c, node, from_ms, until_ms)
 end
 
 -- Checks that a node never resends a notification under the same token after the receiver has
--- acknowledged it, even if the delivery record could not be committed. Do not use this check in tests
--- that pause nodes, because the task can then be canceled before it processes the response.
+-- acknowledged it, even if the delivery record could not be committed. Do not use this check in
+-- tests that pause nodes, because the task can then be canceled before it processes the response.
 function notices.check_no_resend(c)
   local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do
     local what = notice.id .. " under token " .. notice.token
-    -- A node's own alarms keep the token 0 after a crash, which can precede the record of their delivery.
+    -- A node's own alarms keep the token 0 after a crash, which can precede the record of their
+    -- delivery.
     if accepted_ms[what] and not has_crashed(c, notice.node, accepted_ms[what], notice.at_ms) then
       t.fail(
         ("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(
@@ -103,8 +105,8 @@ function notices.check_no_resend(c)
 end
 
 -- Checks that every stored event was delivered or summarized, and that none was resent after its
--- delivery record was committed. late_ms is the maximum request latency. Returns the number of accepted
--- events.
+-- delivery record was committed. late_ms is the maximum request latency. Returns the number of
+-- accepted events.
 function notices.check(c, late_ms)
   local logged = c:run_until(function()
     local all = notices.logged(c)

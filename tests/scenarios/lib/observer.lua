@@ -8,8 +8,8 @@ local START_MS = 1700000040000 -- 2023-11-14T22:14:00Z
 -- Log fields that repeat the context or depend on the seed.
 local HIDDEN_FIELDS = { "app", "pid", "token", "term", "task", "hook", "generation", "traceback" }
 
--- Hides the log index in the ID of an undelivered change, a manual run or a task, because it depends on
--- unrelated entries.
+-- Hides the log index in the ID of an undelivered change, a manual run or a task, because it
+-- depends on unrelated entries.
 local function hide_index(text)
   text = text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-"):gsub("Z%+%x+$", "Z+INDEX")
   return (text:gsub("^task %x+ ", "task ID "))
@@ -137,8 +137,9 @@ local function new_environment(observer, out)
   return environment
 end
 
--- Defines a test from a transcript whose commands are Lua statements; see new_environment() for their
--- functions. start(config) loads or reloads the script. Times are seconds since the start of the command.
+-- Defines a test from a transcript whose commands are Lua statements; see new_environment() for
+-- their functions. start(config) loads or reloads the script. Times are seconds since the start of
+-- the command.
 return function(script, name, text)
   t.it(name, function()
     local c <close> = t.cluster { n = 1, event_history = true }

@@ -1,4 +1,5 @@
--- The faults after which work need not return to its preferred node: a move, and failures of the work itself.
+-- The faults after which work need not return to its preferred node: a move, and failures of the
+-- work itself.
 return {
   "move",
   "start_error",

@@ -126,7 +126,8 @@ function kinds.after(out, rank)
   enclose(out, rank, "after(at, %d, ", ms(1, 1000))
 end
 
--- No calls or ticks are generated inside handlers and hooks, because they would cause infinite recursion.
+-- No calls or ticks are generated inside handlers and hooks, because they would cause infinite
+-- recursion.
 function kinds.call(out)
   if not out.in_handler then
     write(out, "call(at, %q, %q, %d)", "n" .. random(3), "ask", ms(10, 4000))

@@ -1,4 +1,5 @@
--- A cluster in which n1 runs every kind of work with its default lease, and the stalls to test it with.
+-- A cluster in which n1 runs every kind of work with its default lease, and the stalls to test it
+-- with.
 local Hosts = require "lib.systemd_hosts"
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
@@ -11,8 +12,8 @@ local MIDNIGHT_MS = 1704067200000
 local Stalls = { HOLDER = HOLDER }
 Stalls.__index = Stalls
 
--- The kinds of work that stall_tolerance_ms covers. Each runs the program of its name, or else has a
--- `part` on its host. `former_failover_ms` bounds the failover of release 0.6.0.
+-- The kinds of work that stall_tolerance_ms covers. Each runs the program of its name, or else has
+-- a `part` on its host. `former_failover_ms` bounds the failover of release 0.6.0.
 Stalls.WORK = {
   { name = "worker", former_failover_ms = 7400 },
   { name = "service", part = UNIT, former_failover_ms = 8300 },
@@ -161,8 +162,8 @@ function Stalls:stall(kind, ms)
   self.c:run_for(4000)
 end
 
---- Cuts the power of the holder while it is the leader, and waits for wait_ms. Returns a function that
---- gives the time that a kind of work took to start on another host.
+--- Cuts the power of the holder while it is the leader, and waits for wait_ms. Returns a function
+--- that gives the time that a kind of work took to start on another host.
 function Stalls:fail_host(wait_ms)
   prepare(self, HOLDER)
   local failed_ms = self.c:now_ms()
@@ -175,8 +176,8 @@ function Stalls:fail_host(wait_ms)
   end
 end
 
---- Starts a cluster with the given t.ClusterOptions, and deploys the work. If tolerance_ms is given,
---- each piece of work gets it as its own stall_tolerance_ms.
+--- Starts a cluster with the given t.ClusterOptions, and deploys the work. If tolerance_ms is
+--- given, each piece of work gets it as its own stall_tolerance_ms.
 function Stalls.start(options, tolerance_ms)
   local hosts = Hosts.new(options)
   local c = hosts.c

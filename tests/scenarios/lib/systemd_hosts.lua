@@ -15,7 +15,8 @@ function Hosts:order(name, record)
   return self.c:propose("kv", "set", { key = "mk.control/service/" .. name, value = record })
 end
 
--- Waits until the node runs all of the units and addresses, and checks that none has ever run twice at once.
+-- Waits until the node runs all of the units and addresses, and checks that none has ever run twice
+-- at once.
 function Hosts:wait_running(node, parts, timeout_ms)
   self.c:run_until(function()
     for _, part in ipairs(parts) do

@@ -1,7 +1,7 @@
 -- Hosts on which bundled:template configures a mock service from the key "web/value".
 --
--- The check rejects a file that contains "invalid". One that contains "fatal" passes the check, but stops the
--- service. With "hang", the reload never ends.
+-- The check rejects a file that contains "invalid". One that contains "fatal" passes the check, but
+-- stops the service. With "hang", the reload never ends.
 local t = require "moonkeeper.test"
 
 local PATH = "/etc/web/web.conf"

@@ -1,7 +1,9 @@
--- Hosts with a mock unit that reads two files, which bundled:template renders from the key "web/value".
+-- Hosts with a mock unit that reads two files, which bundled:template renders from the key
+-- "web/value".
 --
--- The check of the second file rejects "invalid". The unit refuses to reload "refused", and exits if its
--- files differ or contain "fatal". The program "reload" restarts it, and notes an excess of starts.
+-- The check of the second file rejects "invalid". The unit refuses to reload "refused", and exits
+-- if its files differ or contain "fatal". The program "reload" restarts it, and notes an excess of
+-- starts.
 local t = require "moonkeeper.test"
 local Hosts = require "lib.template_hosts"
 

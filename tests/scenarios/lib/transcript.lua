@@ -59,7 +59,8 @@ local function wrap(line)
   return head .. "\n" .. wrap("    " .. line:sub(#head + 1):gsub("^ +", ""))
 end
 
--- Fails unless the transcript, with long lines wrapped, equals the text. A failure prints the transcript.
+-- Fails unless the transcript, with long lines wrapped, equals the text. A failure prints the
+-- transcript.
 function Transcript:expect(text)
   local actual = table.concat(self.parts):gsub("[^\n]+", wrap)
   self.parts = {}
@@ -71,8 +72,9 @@ function Transcript:expect(text)
   t.eq(actual, text)
 end
 
--- Checks a text that consists of commands and their output. A command starts with "> " and continues on lines
--- that start with ">> ". run(out, command) adds the output to the transcript `out`.
+-- Checks a text that consists of commands and their output. A command starts with "> " and
+-- continues on lines that start with ">> ". run(out, command) adds the output to the transcript
+-- `out`.
 function transcript.check(text, run)
   local out, command = transcript.new(), nil
   for line in (text .. "\n"):gmatch "([^\n]*)\n" do
@@ -88,8 +90,8 @@ function transcript.check(text, run)
   out:expect(text)
 end
 
--- Evaluates an expression or statements. The chunk name is "test", so an error that is attributed to the
--- caller starts with "test:1:".
+-- Evaluates an expression or statements. The chunk name is "test", so an error that is attributed
+-- to the caller starts with "test:1:".
 local EVALUATE = [[
   local environment = setmetatable({ mk = mk }, { __index = _G, __newindex = _G })
   local chunk = load("return table.pack(" .. ... .. ")", "=test", "t", environment)

@@ -9,7 +9,8 @@ function Network:__close()
   self.c:close()
 end
 
--- Returns the number of times that the address was added, after checking that no two periods overlap.
+-- Returns the number of times that the address was added, after checking that no two periods
+-- overlap.
 function Network:count_periods(address)
   local count, previous = 0, nil
   for _, period in ipairs(self.periods) do

@@ -5,8 +5,9 @@ local t = require "moonkeeper.test"
 
 local POLL_MS = 500
 
--- Returns the number of elections that the faults of c:inject and c:explore can have caused. A fault of a
--- mock can make leader-only work fail on every node in turn. A fault of a single call causes none.
+-- Returns the number of elections that the faults of c:inject and c:explore can have caused. A
+-- fault of a mock can make leader-only work fail on every node in turn. A fault of a single call
+-- causes none.
 local function count_elections(c)
   local count = 0
   for _, entry in ipairs(fault_log.entries) do

@@ -1,4 +1,5 @@
--- Tests of the event history: causes of leader changes, other event sources, limits and persistence.
+-- Tests of the event history: causes of leader changes, other event sources, limits and
+-- persistence.
 local cron = require "lib.cron"
 local tasks = require "lib.tasks"
 local t = require "moonkeeper.test"
@@ -253,7 +254,8 @@ t.describe("event history", function()
         c:run_for(170)
       end
       local victim = c:wait_leader().id % n + 1
-      for _, node in ipairs(c:nodes()) do -- The recorder runs in the test's app, which can count its calls.
+      -- The recorder runs in the test's app, which can count its calls.
+      for _, node in ipairs(c:nodes()) do
         t.ok(node:eval [[
           local core = require "moonkeeper.core"
           local call = core.cluster_call
@@ -521,7 +523,8 @@ t.describe("event history", function()
     )
   end, { timeout_ms = 200000 })
 
-  -- tests/real/security/audit.py covers the events for the commands themselves, which need a client.
+  -- tests/real/security/audit.py covers the events for the commands themselves, which need a
+  -- client.
   t.it("lists who has canceled a cron run, which is not a failure [slow]", function()
     local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, overlap = "queue" } }
     local c <close>, leader = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
@@ -616,7 +619,8 @@ t.describe("event history", function()
   t.it("lists each step of a deployment once [slow]", function()
     local c <close>, _, other = start()
     c:allow_errors()
-    c:set_wall(nil, 1800000000000) -- The order of events from different nodes depends on their clocks.
+    -- The order of events from different nodes depends on their clocks.
+    c:set_wall(nil, 1800000000000)
     for _, label in ipairs { "a", "b" } do
       t.ok(c:deploy("app", DEPLOYED, { config = { label = label }, trial_ms = 100 }))
     end

@@ -1,4 +1,5 @@
--- A gauge that only leader-only work or a singleton has opened is exported only by the leader or holder.
+-- A gauge that only leader-only work or a singleton has opened is exported only by the leader or
+-- holder.
 local source_app = require "lib.source_app"
 local t = require "moonkeeper.test"
 

@@ -10,8 +10,8 @@ local EVENTS = 'return require("moonkeeper.core").request "events"'
 local QUORUM = { "quorum_lost", "quorum_regained" }
 local QUICK = { retry_ms = 500, retry_max_ms = 4000, resolve_ms = 4000, window_ms = 5000 }
 
--- Returns a cluster, a follower, and the receiver. The receiver fails the requests of a node for which
--- is_down(node) is true, and lists the other events in `log`, including those in summaries.
+-- Returns a cluster, a follower, and the receiver. The receiver fails the requests of a node for
+-- which is_down(node) is true, and lists the other events in `log`, including those in summaries.
 local function start(settings, options)
   local config = { url = notices.URL }
   for _, source in ipairs { QUICK, settings } do

@@ -1,4 +1,5 @@
--- The bundled notify script retries the delivery of each cluster event until the receiver accepts it.
+-- The bundled notify script retries the delivery of each cluster event until the receiver accepts
+-- it.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 
@@ -113,7 +114,8 @@ t.describe("a notification accepted just before the lease expires", function()
       return #notices.received(c) == 1
     end, 10000, "the first notification")
     c:isolate(leader.id) -- The response arrives, but the delivery record cannot be committed.
-    c:run_for(2850) -- The lease expires early to allow for drift; no election starts before 2950 ms.
+    -- The lease expires early to allow for drift; no election starts before 2950 ms.
+    c:run_for(2850)
     for id = 1, 3 do
       if id ~= leader.id then
         c:disk(id, "slow", { ms = 200 })

@@ -1,5 +1,5 @@
--- The logs, history events, health problems and metrics of the bundled scripts. The files script_NAME.lua
--- test their guarantees under faults.
+-- The logs, history events, health problems and metrics of the bundled scripts. The files
+-- script_NAME.lua test their guarantees under faults.
 local observe = require "lib.observer"
 
 observe(

@@ -1,5 +1,5 @@
--- AWS Signature Version 4. The expected signatures are those that AWS publishes in its test suite and in the
--- S3 API reference.
+-- AWS Signature Version 4. The expected signatures are those that AWS publishes in its test suite
+-- and in the S3 API reference.
 local t = require "moonkeeper.test"
 local aws = require "moonkeeper.api.http.aws"
 

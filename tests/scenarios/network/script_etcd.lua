@@ -1,4 +1,5 @@
--- bundled:etcd through its JSON gateway. tests/interop/etcd.py compares its responses with those of etcd.
+-- bundled:etcd through its JSON gateway. tests/interop/etcd.py compares its responses with those of
+-- etcd.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
@@ -46,8 +47,8 @@ local function start(options)
   return c
 end
 
--- A command is a path followed by a Lua table or a literal body. Bytes are shown without base64, revisions
--- are relative to the start of the test, and a header is reduced to its revision.
+-- A command is a path followed by a Lua table or a literal body. Bytes are shown without base64,
+-- revisions are relative to the start of the test, and a header is reduced to its revision.
 local function check(name, text)
   t.it(name, function()
     local c <close> = start()

@@ -5,7 +5,8 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- Serves a stream with `count` requests, in which every other ID is that of a lease. Returns the time taken.
+-- Serves a stream with `count` requests, in which every other ID is that of a lease. Returns the
+-- time taken.
 local RUN_STREAM = [[
   package.path = "scripts/?.lua"
   local count, received, answered, start_ms = ..., 0, 0, mk.time.now_ms()

@@ -1,4 +1,5 @@
--- The parts of bundled:etcd that the JSON gateway cannot show in a finished response, called on a node.
+-- The parts of bundled:etcd that the JSON gateway cannot show in a finished response, called on a
+-- node.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"

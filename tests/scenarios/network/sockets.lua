@@ -1,4 +1,5 @@
--- mk.net against mock servers. tests/real/network/sockets.py covers what depends on the kernel and on TLS.
+-- mk.net against mock servers. tests/real/network/sockets.py covers what depends on the kernel and
+-- on TLS.
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
 
@@ -10,9 +11,9 @@ local function lines(connection)
   end
 end
 
--- Returns a cluster and the list of lines that the server "log:1" has received. "echo:7" echoes, and
--- "silent:2" never answers. "say:9" sends the parts of the first line, in which "|" is the separator, "/" is
--- LF and "<" is CR. It ends the connection after the second line.
+-- Returns a cluster and the list of lines that the server "log:1" has received. "echo:7" echoes,
+-- and "silent:2" never answers. "say:9" sends the parts of the first line, in which "|" is the
+-- separator, "/" is LF and "<" is CR. It ends the connection after the second line.
 local function start(n)
   local c, log = t.cluster { n = n or 1 }, {}
   c:tcp_server("echo:7", function(_, connection)

@@ -188,7 +188,8 @@ t.describe("three nodes", function()
   t.it("commit commands at consecutive indexes", function(mode)
     local c <close> = start_three_nodes(mode)
     c:wait_leader()
-    commit_value(c, "0", 3) -- The leader raises the cluster version when it has reached all members.
+    -- The leader raises the cluster version when it has reached all members.
+    commit_value(c, "0", 3)
     local last = commit_value(c, "100", 3)
     for i = 2, 4 do
       t.eq((c:committed(last + 1)), 0)

@@ -167,7 +167,8 @@ t.describe("an acknowledgment", function()
     t.eq(#c:leader():status().members, 3)
     t.ok(c:add(4, { voter = false }))
     t.ok(c:add(4, { voter = false }))
-    -- add() commits an invitation. The leader admits the node with a separate entry once it connects.
+    -- add() commits an invitation. The leader admits the node with a separate entry once it
+    -- connects.
     c:run_until(function()
       return #c:leader():status().members == 4
     end, 1000, "n4 is admitted")

@@ -22,7 +22,8 @@ t.describe("a Raft node (Figure 2)", function()
       return lab.committed(c, index) == 3
     end, 5000, "both followers acknowledge the entry")
     local votes, term = {}, leader:log(index).term
-    -- Read all votes first. The leader's crash starts an election whose term may not become durable.
+    -- Read all votes first. The leader's crash starts an election whose term may not become
+    -- durable.
     for id = 1, 3 do
       votes[id] = c:node(id):vote()
     end

@@ -1,8 +1,8 @@
 -- A full disk on one node must not stop the cluster.
 local t = require "moonkeeper.test"
 
--- Small values fill the log gradually. A value that is larger than the reserved space remains blocked in the
--- write queue.
+-- Small values fill the log gradually. A value that is larger than the reserved space remains
+-- blocked in the write queue.
 local sizes = { small = 20000, large = 400000 }
 
 local function write(node, size)
@@ -52,7 +52,8 @@ for name, size in pairs(sizes) do
         end, 2000, "a new leader accepts the write")
         t.lt(c:now_ms() - started_ms, 2000)
         local leader = c:wait_leader()
-        -- The full node drops appends that contain entries, so it learns of the leader from a heartbeat.
+        -- The full node drops appends that contain entries, so it learns of the leader from a
+        -- heartbeat.
         c:run_until(function()
           return full:leader() == leader
         end, 1000, "the full node knows the leader")

@@ -1,4 +1,5 @@
--- Tests log compaction. A snapshot is taken every ten entries, and all entries that precede it are discarded.
+-- Tests log compaction. A snapshot is taken every ten entries, and all entries that precede it are
+-- discarded.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 

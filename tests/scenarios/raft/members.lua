@@ -47,9 +47,9 @@ t.describe("members", function()
   end, REAL_TOO)
 
   -- C = {1,2,3,4}. Leader S1 promotes S5, but the entry reaches only S5. S2 wins the next term and
-  -- tries to remove S1 with only S3's acknowledgment. If that entry were committed, S1 could win with the
-  -- votes of {1,4,5} and overwrite the removal. S2 must therefore first commit an entry in its own
-  -- term, which requires three of the four nodes.
+  -- tries to remove S1 with only S3's acknowledgment. If that entry were committed, S1 could win
+  -- with the votes of {1,4,5} and overwrite the removal. S2 must therefore first commit an entry in
+  -- its own term, which requires three of the four nodes.
   t.it("a new leader defers changes until it has committed an entry in its term", function(mode)
     local c <close> = t.cluster {
       n = 4,

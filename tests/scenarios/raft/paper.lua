@@ -33,8 +33,9 @@ local function wait_for_all(c, index, count)
   end, 20000, ("entry %d on %d nodes"):format(index, count))
 end
 
--- Commits a value on `count` nodes under leader `id`. A node that refused to grant its vote can depose the
--- new leader before the first heartbeat arrives, so the election is repeated if necessary.
+-- Commits a value on `count` nodes under leader `id`. A node that refused to grant its vote can
+-- depose the new leader before the first heartbeat arrives, so the election is repeated if
+-- necessary.
 local function commit(c, id, value, count)
   local give_up_ms = c:now_ms() + 60000
   repeat
@@ -104,7 +105,8 @@ t.describe("Figure 7", function()
 end)
 
 -- Figure 8: S1 to S5 are nodes 1 to 5. A LARGE entry fills an append message, so the next entry is
--- sent separately. Stage (c) must act between these two messages, which only simulation can guarantee.
+-- sent separately. Stage (c) must act between these two messages, which only simulation can
+-- guarantee.
 t.describe("Figure 8", function()
   local SIM = { modes = { "sim" }, seeds = 10, timeout_ms = 120000 }
   local LARGE = ("x"):rep(1 << 20)

@@ -1,5 +1,5 @@
--- Tests that the default timeouts tolerate delays, and that certain elections start without waiting for
--- a timeout.
+-- Tests that the default timeouts tolerate delays, and that certain elections start without waiting
+-- for a timeout.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

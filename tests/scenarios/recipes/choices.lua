@@ -140,7 +140,8 @@ t.it("primary.lua never has two hosts promoted, and ends with one", function()
     return { run_ms = 10, code = promoted_ms[node.id] and 0 or 1 }
   end)
   deploy(c, "primary")
-  c:inject { fault = "redeploy", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
+  -- Lets faults also hit a demotion and a promotion.
+  c:inject { fault = "redeploy", delay_ms = 500 }
   c:explore { for_ms = 6000, runs = RUNS }
   c:run_for(40000)
   c:allow_errors "no longer the primary"

@@ -36,7 +36,8 @@ t.it("haproxy.lua loads the services that register.lua finds healthy", function(
   explore_until(c, counts, 3)
 end)
 
--- Deploys an app that publishes the name of the leader. read_name(node) returns what it has published.
+-- Deploys an app that publishes the name of the leader. read_name(node) returns what it has
+-- published.
 local function explore_leader_names(c, name, read_name)
   c:start()
   t.ok(c:deploy(name, name .. ".lua", { trial_ms = 0 }))

@@ -3,8 +3,8 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- Returns the nodes whose last change was a promotion. To expose any overlap on a host, a promotion takes
--- effect as soon as it starts, and a demotion only when it has succeeded.
+-- Returns the nodes whose last change was a promotion. To expose any overlap on a host, a promotion
+-- takes effect as soon as it starts, and a demotion only when it has succeeded.
 local function list_promoted(c, booted_ms)
   local promoted_ms, demoted_ms, nodes = {}, table.move(booted_ms, 1, c.n, 1, {}), {}
   for _, run in ipairs(c:programs "promote") do
@@ -36,7 +36,8 @@ t.it("role.lua leaves exactly the leader promoted", function()
   c:program("demote", { run_ms = { 300, 3000 } })
   c:start()
   t.ok(c:deploy("role", "role.lua", { trial_ms = 0 }))
-  c:inject { fault = "transfer", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
+  -- Lets faults also hit a demotion and a promotion.
+  c:inject { fault = "transfer", delay_ms = 500 }
   c:explore { for_ms = 5000, runs = 240 }
   c:run_for(30000)
   t.eq(list_promoted(c, booted_ms), { c:wait_leader().id }, "the promoted nodes")

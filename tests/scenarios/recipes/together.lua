@@ -1,5 +1,5 @@
--- Deploys the apps of the manual together, and breaks the outside dependency of each in turn. All other
--- apps must keep completing their work. ../explore.py saves the examples beside this file.
+-- Deploys the apps of the manual together, and breaks the outside dependency of each in turn. All
+-- other apps must keep completing their work. ../explore.py saves the examples beside this file.
 local Hosts = require "lib.systemd_hosts"
 local t = require "moonkeeper.test"
 
@@ -11,8 +11,8 @@ local REPORT_DUE_MS = 1704076200000 -- 02:30 UTC
 local ORDERS = 100 -- per period; delivering them takes 40 s
 local OPTIONS = { seeds = 1, timeout_ms = 20 * MINUTE_MS }
 
--- The dependency of an app is a `url`, a `program` or a `unit`. A program without `run_ms` must keep running.
--- Other work must succeed in each period, or with `is_rare` in any of them.
+-- The dependency of an app is a `url`, a `program` or a `unit`. A program without `run_ms` must
+-- keep running. Other work must succeed in each period, or with `is_rare` in any of them.
 local APPS = {
   { name = "poll", url = "http://bank.example/rate" },
   { name = "ship", url = "http://shop.example/ship", takes_orders = true },

@@ -1,4 +1,5 @@
--- Results and argument errors of the scripting API. An error that starts with "test:1:" blames the caller.
+-- Results and argument errors of the scripting API. An error that starts with "test:1:" blames the
+-- caller.
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
 

@@ -1,4 +1,5 @@
--- Behavior of the scripting API that a single node can show. api_arguments.lua covers invalid arguments.
+-- Behavior of the scripting API that a single node can show. api_arguments.lua covers invalid
+-- arguments.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local observe = require "lib.observer"
@@ -270,7 +271,8 @@ t.it("only the waiters near the front of a lock's queue renew their leases often
 end)
 
 t.describe("mk.machine.load", function()
-  -- Returns the module and a fake core. Status queries return core.statuses in order, and then block.
+  -- Returns the module and a fake core. Status queries return core.statuses in order, and then
+  -- block.
   local function new_sm(...)
     local core = fakes.extend(
       "moonkeeper.core",

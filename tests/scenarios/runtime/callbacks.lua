@@ -1,10 +1,10 @@
 -- What an error and a hang mean in each function that the stable API accepts. The rule:
 --
---   A function that keeps something up to date is called again after an error. If it keeps failing for 10 s,
---   that is an error in `status`, with its line, until it succeeds.
+--   A function that keeps something up to date is called again after an error. If it keeps failing
+--   for 10 s, that is an error in `status`, with its line, until it succeeds.
 --
--- To return nil or false and an error is the same as to raise the error. endings.lua continues this table
--- with what a function leaves behind.
+-- To return nil or false and an error is the same as to raise the error. endings.lua continues this
+-- table with what a function leaves behind.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -37,7 +37,7 @@ local function start()
   return c
 end
 
--- ---- every function ------------------------------------------------------------------------------
+-- ---- every function -----------------------------------------------------------------------------
 
 local function write(c)
   set(c, "k", 1)
@@ -64,10 +64,11 @@ local function change(c, config)
   t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = 0, wait = false }))
 end
 
--- Each row has a parameter or option, its use in SCRIPT, and the outcomes of an error and of a hang: whether
--- the function is called again, the errors in `status`, and the state of an unsuccessful deployment.
--- `trigger` causes the call. The use follows the deployment, unless it `is_early`. A returned error has the
--- outcome of a raised one, unless the row has another in `returned`.
+-- Each row has a parameter or option, its use in SCRIPT, and the outcomes of an error and of a
+-- hang: whether the function is called again, the errors in `status`, and the state of an
+-- unsuccessful deployment. `trigger` causes the call. The use follows the deployment, unless it
+-- `is_early`. A returned error has the outcome of a raised one, unless the row has another in
+-- `returned`.
 local TABLE = {
   {
     "mk.on fn",
@@ -294,7 +295,8 @@ t.it("the table has every parameter and option that takes a function", function(
   t.eq(listed, list_declared())
 end)
 
--- Causes a call of the row's function. `fault` has the settings `hangs`, `has_bug` and `returned` of SCRIPT.
+-- Causes a call of the row's function. `fault` has the settings `hangs`, `has_bug` and `returned`
+-- of SCRIPT.
 local function start_row(row, fault)
   local c = start()
   if row.is_compacted then
@@ -341,7 +343,8 @@ local function check_row(row, fault, expected)
     t.eq(early, "") -- A singleton without a usable node is reported sooner.
   end
   if fault.returned then
-    t.match(causes, row.cause or "broken.*use:1") -- The function has ended, so this is the line of its use.
+    -- The function has ended, so this is the line of its use.
+    t.match(causes, row.cause or "broken.*use:1")
   elseif not fault.hangs then
     t.match(causes, "broken.*callback.lua:9")
   end
@@ -374,7 +377,7 @@ for _, row in ipairs(TABLE) do
   end)
 end
 
--- ---- details -------------------------------------------------------------------------------------
+-- ---- details ------------------------------------------------------------------------------------
 
 local function eval(c, source)
   return (c:node(1):eval(source))
@@ -645,8 +648,8 @@ t.describe("mk.kv.follow [slow]", function()
 end)
 
 t.describe("a repeating timer [slow]", function()
-  -- Each call fails after the next of these times, and the call after the last one runs forever. Returns the
-  -- first and the last second with an error.
+  -- Each call fails after the next of these times, and the call after the last one runs forever.
+  -- Returns the first and the last second with an error.
   local function observe(durations_ms)
     local c <close> = start()
     c:node(1):eval(

@@ -1,8 +1,9 @@
--- The second table of callbacks.lua: each class of caller, crossed with what its function leaves behind and
--- with how the call ends. "How a call ends" in lua/reference/tasks.md states the rules.
+-- The second table of callbacks.lua: each class of caller, crossed with what its function leaves
+-- behind and with how the call ends. "How a call ends" in lua/reference/tasks.md states the rules.
 --
--- The outcome of a case has two parts. The leftover has "finished", was "stopped" or "repeats". The call has
--- "succeeded", has "failed", or is still "open". One cluster runs the cases of all leftovers.
+-- The outcome of a case has two parts. The leftover has "finished", was "stopped" or "repeats". The
+-- call has "succeeded", has "failed", or is still "open". One cluster runs the cases of all
+-- leftovers.
 --
 -- The last table has the rules that take more than one call, or more than one task, to observe.
 local app = require "lib.source_app"
@@ -15,7 +16,7 @@ local SCRIPT = "tests/scenarios/scripts/ending.lua"
 local WORK_MS = 6000 -- exceeds the time limit of deferred functions
 local HOUR_MS = 3600000
 
--- ---- observation ---------------------------------------------------------------------------------
+-- ---- observation --------------------------------------------------------------------------------
 
 local function list_payloads(c, name, case)
   local payloads = {}
@@ -64,18 +65,20 @@ local function judge_leftover(c, case)
   return runs[1] and runs[1].code == 0 and "finished" or "stopped"
 end
 
--- ---- the table -----------------------------------------------------------------------------------
+-- ---- the table ----------------------------------------------------------------------------------
 
 -- judge        Returns the outcome of the call. Without it, only the leftover is examined.
--- timers       "awaited" if the call waits for all of its timers, and "stopped" if it stops the repeating
---              ones. Otherwise, they belong to the app.
+-- timers       "awaited" if the call waits for all of its timers, and "stopped" if it stops the
+--              repeating ones. Otherwise, they belong to the app.
 -- ends_hooks   A hook that the function has registered runs no program after the call.
--- stops_on     The returned errors that cancel the children: "any", or "failure" for all but a conflict.
+-- stops_on     The returned errors that cancel the children: "any", or "failure" for all but a
+--              conflict.
 -- tolerates    The classes of returned errors that count as a success.
 -- fails_on     The classes of returned errors that are treated like a raised one.
--- is_lasting   The function's task outlives the call, so its programs run on and nothing deferred runs.
---              "success" if that holds only for a call that has succeeded.
--- is_detached  The function's tasks belong to another task, so the call neither awaits nor cancels them.
+-- is_lasting   The function's task outlives the call, so its programs run on and nothing deferred
+--              runs. "success" if that holds only for a call that has succeeded.
+-- is_detached  The function's tasks belong to another task, so the call neither awaits nor cancels
+--              them.
 -- limits       The interruptions that apply in addition to a deployment and a shutdown.
 local ANY_CONFLICT = { conflict = true, duplicate = true }
 local CALLERS = {
@@ -200,7 +203,7 @@ local function expect_after_result(caller, leftover, class)
   return expect_leftover(caller, leftover, cancels), call
 end
 
--- ---- the tests -----------------------------------------------------------------------------------
+-- ---- the tests ----------------------------------------------------------------------------------
 
 local function list_cases()
   local cases = {}
@@ -280,7 +283,7 @@ for name, caller in pairs(CALLERS) do
   end)
 end
 
--- ---- rules about several calls or tasks ----------------------------------------------------------
+-- ---- rules about several calls or tasks ---------------------------------------------------------
 
 local PROGRAMS = {
   talk = { run_ms = 10, stdout = "text\n" },

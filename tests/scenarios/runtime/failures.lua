@@ -1,4 +1,5 @@
--- An uncaught error in any task fails the work that owns the task, and is reported when it is raised.
+-- An uncaught error in any task fails the work that owns the task, and is reported when it is
+-- raised.
 local t = require "moonkeeper.test"
 
 local SIM = { modes = { "sim" }, seeds = 2 }
@@ -96,7 +97,8 @@ for owner, run in pairs(OWNERS) do
       t.eq(count(c, "error"), 0)
     end, SIM)
 
-    if owner ~= "lock" then -- The timers under a lock belong to its caller, which also receives its errors.
+    -- The timers under a lock belong to its caller, which also receives its errors.
+    if owner ~= "lock" then
       for fault, body in pairs {
         ["a timer"] = "mk.timer.every(10, boom)",
         ["its function"] = "boom()",

@@ -97,7 +97,8 @@ t.it("a request fails if the output that it captures does not fit [slow]", funct
   local c <close> = start "none"
   t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
   local text = ("x"):rep(1 << 20)
-  for _, stderr in ipairs { "", text } do -- In the first case, the chunks fit, but not their concatenation.
+  -- In the first case, the chunks fit, but not their concatenation.
+  for _, stderr in ipairs { "", text } do
     c:program("dump", { run_ms = 10, stdout = text, stderr = stderr })
     for _ = 1, 3 do
       t.eq(c:node(1):http("POST", "/capture").status, 500)

@@ -1,5 +1,5 @@
--- A successful call never drops a task. This file has the edges of that rule, and the reports about a call
--- that a child keeps open. endings.lua has the general table.
+-- A successful call never drops a task. This file has the edges of that rule, and the reports about
+-- a call that a child keeps open. endings.lua has the general table.
 local app = require "lib.source_app"
 local t = require "moonkeeper.test"
 

@@ -146,7 +146,8 @@ t.describe("scripts in a cluster", function()
     local first = c:wait_leader()
     local before
     c:run_until(function()
-      before = value(c, "terms") -- On a heavily loaded host, there may have been more than one election.
+      -- On a heavily loaded host, there may have been more than one election.
+      before = value(c, "terms")
       return before and before >= 1
     end, 10000, "the first increment")
     c:crash(first.id)

@@ -1,4 +1,5 @@
--- The edges of the rules for map, on_output, prepare and follow. endings.lua has the rules themselves.
+-- The edges of the rules for map, on_output, prepare and follow. endings.lua has the rules
+-- themselves.
 local app = require "lib.source_app"
 local t = require "moonkeeper.test"
 
@@ -20,7 +21,7 @@ local function check(name, source, expected, run_ms)
   end, { timeout_ms = 300000 })
 end
 
--- ---- map -----------------------------------------------------------------------------------------
+-- ---- map ----------------------------------------------------------------------------------------
 
 check(
   "12,000 concurrent calls of map fit the limit of tasks [slow]",
@@ -136,7 +137,7 @@ check(
   31000
 )
 
--- ---- on_output -----------------------------------------------------------------------------------
+-- ---- on_output ----------------------------------------------------------------------------------
 
 check(
   "run raises the first error of on_output, which still receives all output [slow]",
@@ -320,7 +321,7 @@ t.it("a task that is killed while it captures output is reported once [slow]", f
   t.eq(#c:events { name = "error" }, 1)
 end)
 
--- ---- prepare -------------------------------------------------------------------------------------
+-- ---- prepare ------------------------------------------------------------------------------------
 
 check(
   "a failed prepare removes its hooks [slow]",
@@ -362,7 +363,7 @@ t.it(
   end
 )
 
--- ---- follow --------------------------------------------------------------------------------------
+-- ---- follow -------------------------------------------------------------------------------------
 
 for body, warns in pairs {
   ["mk.task.defer(function() end)"] = true,

@@ -1,4 +1,5 @@
--- The order in which a failed or canceled task ends: first its children, then its deferred functions.
+-- The order in which a failed or canceled task ends: first its children, then its deferred
+-- functions.
 -- A lock that is closed on the way outlasts the programs that were started under it.
 local t = require "moonkeeper.test"
 

@@ -1,4 +1,5 @@
--- Like archiver.lua, but sends one request for each batch, with the first two characters of each value.
+-- Like archiver.lua, but sends one request for each batch, with the first two characters of each
+-- value.
 local mk = require "moonkeeper"
 
 mk.on("commit", function(events)

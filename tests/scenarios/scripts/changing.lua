@@ -1,5 +1,5 @@
--- Registers the hooks and the exclusive work of a version from changes/versions.lua. A change to the setting
--- `reconciled` is applied in place, and any other change restarts the app.
+-- Registers the hooks and the exclusive work of a version from changes/versions.lua. A change to
+-- the setting `reconciled` is applied in place, and any other change restarts the app.
 local mk = require "moonkeeper"
 
 local function constant(text)
@@ -8,7 +8,8 @@ local function constant(text)
   end
 end
 
--- By topic, the events, each with a function that returns the file's content and a suffix for its name.
+-- By topic, the events, each with a function that returns the file's content and a suffix for its
+-- name.
 local TOPICS = {
   leader = {
     {

@@ -1,4 +1,5 @@
--- Takes two locks in opposite orders when the key "go" is written. Fails late if the key "slow" exists.
+-- Takes two locks in opposite orders when the key "go" is written. Fails late if the key "slow"
+-- exists.
 local mk = require "moonkeeper"
 
 if mk.kv.get "slow" then

@@ -1,4 +1,5 @@
--- Has one function that fails while the program "dependency" does. The setting `use` selects its kind.
+-- Has one function that fails while the program "dependency" does. The setting `use` selects its
+-- kind.
 local mk = require "moonkeeper"
 
 local config = mk.config.declare { use = { type = "string" } }

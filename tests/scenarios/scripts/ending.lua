@@ -1,6 +1,6 @@
--- Gives one function for each kind of leftover to the caller in the setting `caller`. The first call after
--- the command `arm` leaves something behind that runs the program "work CASE", and ends as the setting
--- `ending` says. runtime/endings.lua has the expected outcomes.
+-- Gives one function for each kind of leftover to the caller in the setting `caller`. The first
+-- call after the command `arm` leaves something behind that runs the program "work CASE", and ends
+-- as the setting `ending` says. runtime/endings.lua has the expected outcomes.
 local mk = require "moonkeeper"
 
 local LIMIT_MS = mk.config.get "ending" == "timeout" and 2000 or 3600000

@@ -1,5 +1,5 @@
--- Records the key of each kv command whose name is config.cmd. The hook blocks when it receives the key
--- "block".
+-- Records the key of each kv command whose name is config.cmd. The hook blocks when it receives the
+-- key "block".
 local mk = require "moonkeeper"
 
 mk.on("commit", function(ev)

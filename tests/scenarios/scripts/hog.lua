@@ -1,5 +1,5 @@
--- Keeps the script thread busy with computations that stay just within the default CPU time limit. The
--- simulator charges 100 microseconds for a caught error, so they cost little real time.
+-- Keeps the script thread busy with computations that stay just within the default CPU time limit.
+-- The simulator charges 100 microseconds for a caught error, so they cost little real time.
 local mk = require "moonkeeper"
 
 for _ = 1, 4 do

@@ -1,5 +1,5 @@
--- Counts the events received by two commit hooks: one starts at the next commit, and one replays the whole
--- log.
+-- Counts the events received by two commit hooks: one starts at the next commit, and one replays
+-- the whole log.
 local mk = require "moonkeeper"
 
 for name, from in pairs { from_now = false, from_one = 1 } do

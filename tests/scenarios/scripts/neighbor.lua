@@ -1,5 +1,5 @@
--- Runs the program "primary" on the leader. With `fails_in`, it instead fails on every node for as long as
--- the key "neighbor/fails" is true.
+-- Runs the program "primary" on the leader. With `fails_in`, it instead fails on every node for as
+-- long as the key "neighbor/fails" is true.
 local mk = require "moonkeeper"
 
 local fails_in = mk.config.get "fails_in"

@@ -1,4 +1,5 @@
--- Every node runs "work" under two nested locks, with a cleanup command, and counts the runs in a fenced key.
+-- Every node runs "work" under two nested locks, with a cleanup command, and counts the runs in a
+-- fenced key.
 local mk = require "moonkeeper"
 
 local function work(lock)

@@ -1,4 +1,5 @@
--- Reads a counter once per run and then advances it with fenced writes, of which one is always in flight.
+-- Reads a counter once per run and then advances it with fenced writes, of which one is always in
+-- flight.
 local mk = require "moonkeeper"
 
 local config = mk.config.declare {

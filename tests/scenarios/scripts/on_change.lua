@@ -1,4 +1,5 @@
--- Runs the code in the setting `code` at the start, and again in place whenever the settings change.
+-- Runs the code in the setting `code` at the start, and again in place whenever the settings
+-- change.
 local mk = require "moonkeeper"
 
 local environment = setmetatable({ mk = mk }, { __index = _G })

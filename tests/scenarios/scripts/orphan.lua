@@ -1,4 +1,5 @@
--- Has a daemon, and a task that is still unwinding after its parent has ended. See cancellation.lua.
+-- Has a daemon, and a task that is still unwinding after its parent has ended. See
+-- cancellation.lua.
 local mk = require "moonkeeper"
 
 local function wait_for_cancellation(name, cleanup_ms)

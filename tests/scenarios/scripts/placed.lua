@@ -1,6 +1,6 @@
--- Runs the program "work" under `count` singletons with the given `options`. With `checks`, the key sick/NODE
--- makes a node unhealthy. With `ranks`, the key rank/NODE is its rank, or the rank grows over time.
--- The key fails/NODE makes the function fail soon after its start.
+-- Runs the program "work" under `count` singletons with the given `options`. With `checks`, the key
+-- sick/NODE makes a node unhealthy. With `ranks`, the key rank/NODE is its rank, or the rank grows
+-- over time. The key fails/NODE makes the function fail soon after its start.
 local mk = require "moonkeeper"
 
 local function read(name)

@@ -1,4 +1,5 @@
--- Leader-only work that fails unless its request succeeds. With has_neighbor, there is also healthy work.
+-- Leader-only work that fails unless its request succeeds. With has_neighbor, there is also healthy
+-- work.
 local mk = require "moonkeeper"
 
 local function post()

@@ -1,4 +1,5 @@
--- Copies the keys under the setting `prefix` to seen/. The setting `place` says where it subscribes.
+-- Copies the keys under the setting `prefix` to seen/. The setting `place` says where it
+-- subscribes.
 local mk = require "moonkeeper"
 
 local function subscribe(prefix)

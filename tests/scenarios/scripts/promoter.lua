@@ -1,4 +1,5 @@
--- Leader-only work that defers the commands in `cleanups`, runs "work", and then sleeps for `sleep_ms`.
+-- Leader-only work that defers the commands in `cleanups`, runs "work", and then sleeps for
+-- `sleep_ms`.
 local mk = require "moonkeeper"
 
 mk.while_leader(mk.config.get "name" or "role", function()

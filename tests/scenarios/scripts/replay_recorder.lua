@@ -1,5 +1,5 @@
--- Records the changes to the key "k" that hooks and watches receive, and returns them in response to
--- calls on the topic "seen".
+-- Records the changes to the key "k" that hooks and watches receive, and returns them in response
+-- to calls on the topic "seen".
 local mk = require "moonkeeper"
 
 local seen = { hook = "", hook_from = "", watch = "", watch_from = "", members = "" }

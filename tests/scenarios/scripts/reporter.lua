@@ -1,5 +1,5 @@
--- Reports the problem that a test has stored under problem/NODE. The value is its severity. Fails to load
--- if the key unloadable/NODE exists.
+-- Reports the problem that a test has stored under problem/NODE. The value is its severity. Fails
+-- to load if the key unloadable/NODE exists.
 local mk = require "moonkeeper"
 
 assert(not mk.kv.get("unloadable/" .. mk.info().id, { read = "local" }), "the app is broken")

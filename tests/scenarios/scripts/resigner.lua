@@ -1,5 +1,5 @@
--- Asks every second for a transfer to the node `preferred`, or to any node. With `takes`, that node asks
--- instead of the leader.
+-- Asks every second for a transfer to the node `preferred`, or to any node. With `takes`, that node
+-- asks instead of the leader.
 local mk = require "moonkeeper"
 
 local function transfer(target)

@@ -1,5 +1,5 @@
--- Answers each change of a key under "in/" with a write, through the API in the setting `via`. The setting
--- `rule` names that write, and `work_ms` is the duration of a call.
+-- Answers each change of a key under "in/" with a write, through the API in the setting `via`. The
+-- setting `rule` names that write, and `work_ms` is the duration of a call.
 local mk = require "moonkeeper"
 
 local RULES = {}

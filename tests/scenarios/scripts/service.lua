@@ -1,6 +1,6 @@
--- Runs "work" as a singleton with the cleanup command "undo". The configuration holds the singleton's
--- options. The keys sick/NODE and broken/NODE make the health check and the singleton's function fail,
--- respectively.
+-- Runs "work" as a singleton with the cleanup command "undo". The configuration holds the
+-- singleton's options. The keys sick/NODE and broken/NODE make the health check and the singleton's
+-- function fail, respectively.
 local mk = require "moonkeeper"
 
 local function flag(name)

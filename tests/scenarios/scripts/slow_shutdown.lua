@@ -2,8 +2,8 @@
 -- leader work starts.
 local mk = require "moonkeeper"
 
--- The delays differ so that the nodes do not exit together. A leadership transfer to a node that is exiting
--- would not end until it timed out.
+-- The delays differ so that the nodes do not exit together. A leadership transfer to a node that is
+-- exiting would not end until it timed out.
 local DELAYS_MS = { n1 = 1000, n2 = 1200, n3 = 1500 }
 
 mk.on("shutdown", function()

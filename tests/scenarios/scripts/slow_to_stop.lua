@@ -1,4 +1,5 @@
--- Runs "work" with a long grace period, as leader-only work, as a singleton or under a lease of a plain task.
+-- Runs "work" with a long grace period, as leader-only work, as a singleton or under a lease of a
+-- plain task.
 local mk = require "moonkeeper"
 
 local function work(job)

@@ -1,4 +1,5 @@
--- Posts each batch of the subscription "orders" to a server. It is retried unless the status is 200.
+-- Posts each batch of the subscription "orders" to a server. It is retried unless the status
+-- is 200.
 local mk = require "moonkeeper"
 
 mk.kv.subscribe("orders", "o/", function(changes)

@@ -1,4 +1,5 @@
--- Two unnamed hooks as in archiver.lua, but each with its own text. `is_swapped` reverses their order.
+-- Two unnamed hooks as in archiver.lua, but each with its own text. `is_swapped` reverses their
+-- order.
 local mk = require "moonkeeper"
 
 local function send(label, ev)

@@ -1,4 +1,5 @@
--- Runs bundled:vip in the same app as long computations, which start after the address has been assigned.
+-- Runs bundled:vip in the same app as long computations, which start after the address has been
+-- assigned.
 local mk = require "moonkeeper"
 
 require "vip"

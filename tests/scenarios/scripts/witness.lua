@@ -1,5 +1,5 @@
--- Sends a request to the test server when this node applies the log entry that marks a notification as
--- accepted, and emits an event when it starts. Used by tests/scenarios/lib/notices.lua.
+-- Sends a request to the test server when this node applies the log entry that marks a notification
+-- as accepted, and emits an event when it starts. Used by tests/scenarios/lib/notices.lua.
 local mk = require "moonkeeper"
 
 mk.emit "witness.started"

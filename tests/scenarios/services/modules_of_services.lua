@@ -1,4 +1,5 @@
--- Unit tests of the modules of notify, service and worker that decide policy or read editable records.
+-- Unit tests of the modules of notify, service and worker that decide policy or read editable
+-- records.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local modules = require "lib.modules"
@@ -270,8 +271,8 @@ true running {from=stopping name=web to=running}
 )
 
 t.describe("notify.collector", function()
-  -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and node.posts has
-  -- the times of the webhook requests, which get the status node.http_status.
+  -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and
+  -- node.posts has the times of the webhook requests, which get the status node.http_status.
   local function start_collector()
     local node, hooks, start_ms = modules.new_node(), {}, mk.time.now_ms()
     node.http, node.posts, node.http_status = {}, {}, 500

@@ -301,7 +301,8 @@ t.it(
   function()
     local hosts <close>, c, is_warm = new_warming(40000)
     t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
-    for _, record in ipairs { { state = "unmanaged" }, {} } do -- Adopting warm units is not a fast start.
+    -- Adopting warm units is not a fast start.
+    for _, record in ipairs { { state = "unmanaged" }, {} } do
       t.ok(hosts:order("web", record))
       c:run_for(4000)
     end
@@ -829,7 +830,8 @@ for missing = 1, 3 do
       local hosts <close> = Hosts.new {}
       local c = hosts.c
       c:start()
-      c:run_for(1000) -- The first holder does not wait for a host to which it has no connection yet.
+      -- The first holder does not wait for a host to which it has no connection yet.
+      c:run_for(1000)
       hosts:start_unit(2, UNIT)
       hosts.properties[missing]["db.service"] = { LoadState = "not-found" }
       t.ok(not deploy(c, web(), { name = "db", units = { "db.service" } }))

@@ -49,7 +49,8 @@ local function wait_restarted(hosts)
   end, TTL_MS, "the unit starts again")
 end
 
--- Checks that the service is still on n1 after every lease and reservation has had the time to expire.
+-- Checks that the service is still on n1 after every lease and reservation has had the time to
+-- expire.
 local function expect_stay(hosts)
   hosts.c:run_for(TTL_MS + 3000)
   t.eq(hosts.net:count_periods(MOUNT), 1)

@@ -62,7 +62,8 @@ t.describe("vip", function()
         t.ok(c:transfer(2))
         c:run_for(math.random(1000, 1500))
         local held = t.ok(net:find(A, 1))
-        local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL is a margin for clock drift.
+        -- The rest of the TTL is a margin for clock drift.
+        local guaranteed_ms = c:now_ms() + 5000 * 9 // 11
         c[fault](c, 1)
         net:wait_holder(A, 2, 6000)
         t.le(held.until_ms, guaranteed_ms)

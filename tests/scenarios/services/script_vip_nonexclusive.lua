@@ -100,7 +100,8 @@ for leader = 1, 2 do
   t.it(
     ("stays while all nodes are cut off from each other; n%d leads [slow]"):format(leader),
     function()
-      -- Cluster time continues for an election timeout after the cut, which can use up the default TTL.
+      -- Cluster time continues for an election timeout after the cut, which can use up the default
+      -- TTL.
       local net <close>, c = start { ttl_ms = 2500 }
       t.ok(c:transfer(leader))
       c:partition({ 1 }, { 2 }, { 3 })
@@ -171,7 +172,8 @@ t.it(
     local net <close>, c = start { nodes = { "n1" } }
     c:isolate(1)
     c:run_for(10000)
-    c:disk(1, "stall", { ms = 60000 }) -- The node learns that its lease has ended, but cannot claim.
+    -- The node learns that its lease has ended, but cannot claim.
+    c:disk(1, "stall", { ms = 60000 })
     c:heal()
     c:run_until(function()
       return net:metric(1, "running", A) == 0

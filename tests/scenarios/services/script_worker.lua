@@ -395,7 +395,8 @@ t.it(
       step()
     end
     t.le(crashes, 9)
-    -- Only random delays separate the workers. With up to a tenth of the seeds, that takes the longest delay.
+    -- Only random delays separate the workers. With up to a tenth of the seeds, that takes the
+    -- longest delay.
     for _ = 1, 3000 do
       if good_ms < 300000 then
         step()

@@ -1,4 +1,5 @@
--- The mk.apps state machine, driven by tables of commands. lua/moonkeeper/apps/README.md has the protocol.
+-- The mk.apps state machine, driven by tables of commands. lua/moonkeeper/apps/README.md has the
+-- protocol.
 local start_machine = require "lib.machine"
 local t = require "moonkeeper.test"
 
@@ -59,7 +60,8 @@ for _, state in ipairs { "loading", "running", "confirmed" } do
   end
 end
 
--- Performs comma-separated steps, such as "claim a, wait 100, running a", for the rollout with this ID.
+-- Performs comma-separated steps, such as "claim a, wait 100, running a", for the rollout with this
+-- ID.
 local function perform(m, id, steps)
   for step in steps:gmatch "[^,]+" do
     local words = {}

@@ -1,5 +1,5 @@
--- Sends random commands to the mk.jobs state machine, including late, repeated and stale ones, and checks
--- that its counters and indexes always agree with its runs.
+-- Sends random commands to the mk.jobs state machine, including late, repeated and stale ones, and
+-- checks that its counters and indexes always agree with its runs.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 

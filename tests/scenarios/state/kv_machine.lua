@@ -1,12 +1,13 @@
--- kv.sm.lua without the C fast path. tests/unit/machine covers limits, permissions and the fast path.
+-- kv.sm.lua without the C fast path. tests/unit/machine covers limits, permissions and the fast
+-- path.
 local start_machine = require "lib.machine"
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
 
 t.requires "sim"
 
--- A command is "NAME ARGS", or "query NAME ARGS". Log indexes are omitted or shown relative to the start of
--- the test.
+-- A command is "NAME ARGS", or "query NAME ARGS". Log indexes are omitted or shown relative to the
+-- start of the test.
 local function check(name, text)
   t.it(name, function()
     local m <close> = start_machine "kv.sm.lua"

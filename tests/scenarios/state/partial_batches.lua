@@ -4,8 +4,8 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- handle() notes its key, and returns the conflict of a repeated write for in/2. The first call waits, so
--- that a batch forms.
+-- handle() notes its key, and returns the conflict of a repeated write for in/2. The first call
+-- waits, so that a batch forms.
 local PROLOGUE = [[
   local function handle(change)
     local key = change.key or change.args.key
@@ -139,7 +139,7 @@ t.it("the retry delay starts over with each change of a split transaction [slow]
   t.eq(list_handled(c), "1 2 3")
 end)
 
--- ---- lost updates --------------------------------------------------------------------------------
+-- ---- lost updates -------------------------------------------------------------------------------
 
 -- Each of these writes conflicts. The keys "old" and LONG exist, and `change` is no longer current.
 local WRITES = {

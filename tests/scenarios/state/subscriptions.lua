@@ -43,7 +43,8 @@ local function start_subscriber(options)
   return start("tests/scenarios/scripts/subscriber.lua", { options = options })
 end
 
--- Makes the sink available, waits until the backlog is empty, and returns the accepted request bodies.
+-- Makes the sink available, waits until the backlog is empty, and returns the accepted request
+-- bodies.
 local function drain(c, statuses)
   c:http_server(URL, { status = statuses or 200 })
   repeat

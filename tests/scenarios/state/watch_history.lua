@@ -79,7 +79,7 @@ local function delete(c, key)
   return t.ok(c:propose("kv", "delete", { key = key })).index
 end
 
--- ---- random histories ----------------------------------------------------------------------------
+-- ---- random histories ---------------------------------------------------------------------------
 
 local function random_key()
   local key = ""
@@ -89,7 +89,8 @@ local function random_key()
   return key
 end
 
--- The model is a list of { index, key, bytes }, where bytes is the size of the key's old and new values.
+-- The model is a list of { index, key, bytes }, where bytes is the size of the key's old and new
+-- values.
 local function write_randomly(c, model)
   local ops, keys = {}, {}
   for _ = 1, math.random(4) do

@@ -118,8 +118,9 @@ t.describe("watches", function()
     t.eq(seen, { "set", "w/1", "fenced" })
   end, { modes = { "sim" } })
 
-  -- write(n) commits n transactions of 128 keys, whose values count upward. read() checks that a watch
-  -- returns these values in order, and returns the last one and the type of the event that interrupts them.
+  -- write(n) commits n transactions of 128 keys, whose values count upward. read() checks that a
+  -- watch returns these values in order, and returns the last one and the type of the event that
+  -- interrupts them.
   local SLOW_READER = [[
     local written = 0
     local function write(count, padding)

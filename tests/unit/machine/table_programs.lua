@@ -1,6 +1,7 @@
--- Generates random state machines that manipulate tables, and runs them on plain Lua tables to obtain
--- the expected results. The programs avoid only what Lua leaves unspecified: the length of a table with
--- holes, the order of equal elements after a sort, and the insertion of keys during a traversal.
+-- Generates random state machines that manipulate tables, and runs them on plain Lua tables to
+-- obtain the expected results. The programs avoid only what Lua leaves unspecified: the length of a
+-- table with holes, the order of equal elements after a sort, and the insertion of keys during a
+-- traversal.
 local mk = _G.mk -- provided by the test fixture
 local random = math.random
 
@@ -37,10 +38,10 @@ local function records(count, first, padding)
 end
 ]]
 
--- ---- generator -----------------------------------------------------------------------------------
+-- ---- generator ----------------------------------------------------------------------------------
 
--- In a template, $name expands to a random production of that name. A name with a digit expands to the
--- same text throughout the template.
+-- In a template, $name expands to a random production of that name. A name with a digit expands to
+-- the same text throughout the template.
 local GRAMMAR = {
   key = { '"a"', '"b"', '"c"', '"a"', '"b"', "1", "2", "1", "2.0", "0.5", "-1" },
   var = { "x", "y", "z" },
@@ -144,7 +145,7 @@ local function generate(seed)
   return table.concat(lines, "\n") .. "\n} }"
 end
 
--- ---- reference implementation --------------------------------------------------------------------
+-- ---- reference implementation -------------------------------------------------------------------
 
 local function key_rank(key)
   return math.type(key) == "integer" and 1 or math.type(key) and 2 or 3

@@ -1,17 +1,21 @@
--- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
+-- The app's view of the labels and drain states of the nodes, and the placement rules that depend
+-- on them.
 --
 --   mk.control/node/ID/labels         { labels = { ... } }
 --   mk.control/node/ID/drain          { state = "draining", is_pending, is_removal, lease }
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which work.accounts writes
 --
--- The *view* is a copy of these control records, which a watch keeps current. A node has one of three states:
+-- The *view* is a copy of these control records, which a watch keeps current. A node has one of
+-- three states:
 --   active    Its drain record is absent or has no `state`.
---   fallback  It is draining with `is_pending`: it hands its work over, but takes back what fails elsewhere.
+--   fallback  It is draining with `is_pending`: it hands its work over, but takes back what fails
+--             elsewhere.
 --   drained   It is draining without `is_pending`, and is safe to stop.
 --
--- A `spec` is the placement of a job: the `nodes` that may run it, the `labels` that a node must have, and
--- the `user`, an operating system account that the host must allow. An omitted `node` means this node.
+-- A `spec` is the placement of a job: the `nodes` that may run it, the `labels` that a node must
+-- have, and the `user`, an operating system account that the host must allow. An omitted `node`
+-- means this node.
 local controls = require "moonkeeper.api.cluster.controls"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -35,14 +39,16 @@ local is_drained = {} -- set of the draining nodes that have been declared safe 
 local removals = {} -- { version, lease } by node ID, for the drain records of `members remove`
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
-local is_missing_here = {} -- accounts that this host lacks, which it knows before its record says so
+-- accounts that this host lacks, which it knows before its record says so
+local is_missing_here = {}
 local listeners = {}
 local is_watching = false
 local synced = task.event()
 
--- ---- view ----------------------------------------------------------------------------------------
+-- ---- view ---------------------------------------------------------------------------------------
 
--- Updates the view from one control record, whose name is the part of its key after mk.control/node/.
+-- Updates the view from one control record, whose name is the part of its key after
+-- mk.control/node/.
 local function apply(name, record, version)
   record = record or {} -- A deletion has the same effect as an empty record.
   local node, field = name:match "^(.*)/(%l+)$"
@@ -61,7 +67,8 @@ local function apply(name, record, version)
   end
 end
 
--- Receives each record, with a name such as "n1/drain". A nil name means that all existing ones have arrived.
+-- Receives each record, with a name such as "n1/drain". A nil name means that all existing ones
+-- have arrived.
 local function on_record(name, record, version)
   if name then
     apply(name, record, version)
@@ -84,7 +91,8 @@ local function start_view()
   controls.watch("node", on_record)
 end
 
--- Starts to maintain the view. Calls fn() as soon as the view is complete, and again after each change.
+-- Starts to maintain the view. Calls fn() as soon as the view is complete, and again after each
+-- change.
 function nodes.watch(fn)
   if type(fn) ~= "function" then
     error("watch_nodes(fn): fn must be a function", 2)
@@ -141,12 +149,14 @@ function nodes.get_removals()
   return removals
 end
 
--- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.
+-- Returns true if the node's drain is not complete, so that it takes back work that fails
+-- elsewhere.
 function nodes.is_fallback(node)
   return nodes.is_draining(node) and not is_drained[node or me]
 end
 
--- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it agrees.
+-- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it
+-- agrees.
 function nodes.fail_drain(node, reason)
   return nodes.is_fallback(node)
     and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
@@ -165,9 +175,10 @@ function nodes.set_account_missing(user, is_missing)
   is_missing_here[user] = is_missing
 end
 
--- ---- placement -----------------------------------------------------------------------------------
+-- ---- placement ----------------------------------------------------------------------------------
 
--- Returns true if the `nodes`, `labels` and `user` of a job permit the node, and it is not a witness.
+-- Returns true if the `nodes`, `labels` and `user` of a job permit the node, and it is not a
+-- witness.
 function nodes.allows(spec, node)
   require_view()
   node = node or me
@@ -218,12 +229,12 @@ function nodes.suggest_undrain(spec, remedy)
   return remedy
 end
 
--- ---- drain report --------------------------------------------------------------------------------
+-- ---- drain report -------------------------------------------------------------------------------
 
 local reporters = {}
 
--- Calls the functions of on_drain(). Returns the reasons for which the drain must wait, and the number of
--- active runs. The function of a queue adds that number to its list as the field `runs`.
+-- Calls the functions of on_drain(). Returns the reasons for which the drain must wait, and the
+-- number of active runs. The function of a queue adds that number to its list as the field `runs`.
 local function collect_reasons()
   local reasons = {}
   local runs = 0
@@ -242,9 +253,9 @@ local function collect_reasons()
   return reasons, runs
 end
 
--- Publishes the reasons in the app's status. The report has the version of the drain record that it answers,
--- or 0 for none. `moonkeeper drain` can therefore tell an app that has finished its work from an app that has
--- not seen the record yet and may still start more.
+-- Publishes the reasons in the app's status. The report has the version of the drain record that it
+-- answers, or 0 for none. `moonkeeper drain` can therefore tell an app that has finished its work
+-- from an app that has not seen the record yet and may still start more.
 local function report_loop(changed)
   while true do
     changed:clear()
@@ -263,7 +274,8 @@ local function report_loop(changed)
   end
 end
 
--- Registers a function that lists what `moonkeeper drain` must wait for while this node is draining.
+-- Registers a function that lists what `moonkeeper drain` must wait for while this node is
+-- draining.
 function nodes.on_drain(fn)
   if type(fn) ~= "function" then
     error("on_drain(fn): fn must be a function", 2)

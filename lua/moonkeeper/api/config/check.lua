@@ -1,19 +1,23 @@
--- Calls the function `check` of a schema rule while the values of references are unknown or replaced.
+-- Calls the function `check` of a schema rule while the values of references are unknown or
+-- replaced.
 --
--- Where the real value of a reference (deploy/references.lua) is not available, it is called unchecked, and a
--- problem that depends on it must not count. A function that reports a problem is therefore called again with
--- the unchecked values hidden, and the problem counts only if it stays the same.
+-- Where the real value of a reference (deploy/references.lua) is not available, it is called
+-- unchecked, and a problem that depends on it must not count. A function that reports a problem is
+-- therefore called again with the unchecked values hidden, and the problem counts only if it stays
+-- the same.
 --
--- For example, `token` is unchecked. "port is too low" is also reported while the token is hidden, so it
--- counts. "token is too short" turns into another error, so it is dropped.
+-- For example, `token` is unchecked. "port is too low" is also reported while the token is hidden,
+-- so it counts. "token is too short" turns into another error, so it is dropped.
 --
--- A user's function can do anything, so it may not even read a hidden value, and its problem is published
--- only if that text occurs in the source. The functions of bundled scripts may see that a value is present.
--- They depend on their arguments alone, and never compare a value that can be a reference with a constant.
+-- A user's function can do anything, so it may not even read a hidden value, and its problem is
+-- published only if that text occurs in the source. The functions of bundled scripts may see that a
+-- value is present. They depend on their arguments alone, and never compare a value that can be a
+-- reference with a constant.
 --
 -- `validation` is the state of the current validation:
 --   values     all settings;
---   unchecked  the unchecked references, each with the `keys` that lead from `values` to its setting;
+--   unchecked  the unchecked references, each with the `keys` that lead from `values` to its
+--              setting;
 --   is_public  true if the messages may be shown to users who must not see the secrets.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -32,7 +36,8 @@ end
 ---@field metatable table? The original metatable of `parent`.
 ---@field values table
 
--- Returns the unchecked values by the table that contains them, with the data needed to restore that table.
+-- Returns the unchecked values by the table that contains them, with the data needed to restore
+-- that table.
 ---@param validation config.Errors
 ---@return config_check.Group[]
 local function group_unchecked(validation)
@@ -57,8 +62,8 @@ local function refuse()
   error "the value is unknown"
 end
 
--- Makes it an error to use the values as data. Each is replaced with a function, which is not nil, but
--- cannot be measured, indexed or concatenated.
+-- Makes it an error to use the values as data. Each is replaced with a function, which is not nil,
+-- but cannot be measured, indexed or concatenated.
 local function make_unusable(parent, values)
   for key in pairs(values) do
     parent[key] = refuse
@@ -84,8 +89,8 @@ local function make_unreadable(parent, values)
   })
 end
 
--- Like call(), after hide(parent, values) for the unchecked values of all settings, because the function
--- can reach any of them with mk.config.get.
+-- Like call(), after hide(parent, values) for the unchecked values of all settings, because the
+-- function can reach any of them with mk.config.get.
 local function call_without_unchecked(rule, value, path, validation, hide)
   local groups = group_unchecked(validation)
   for _, group in ipairs(groups) do
@@ -118,7 +123,8 @@ function config_check.find_problem(rule, value, path, validation)
     return nil
   end
   local user_files = core.user_files() -- the app's source texts, or nil for a bundled script
-  -- The function may have kept a secret from an earlier call, or may have read one with mk.config.get.
+  -- The function may have kept a secret from an earlier call, or may have read one with
+  -- mk.config.get.
   -- A message that occurs literally in the source is a constant, so it does not quote that secret.
   if validation.is_public and user_files and not occurs_in(user_files, problem) then
     return nil

@@ -1,12 +1,15 @@
 -- Keeps one running instance for each named entry in a list (mk.config.reconcile).
 --
--- The script supplies the actions. An added entry is started, and a removed one is stopped. A changed entry
--- is passed to `update`, if there is such an action. Otherwise, it is restarted, unless only its placement
--- (the settings that select nodes) has changed and the action `place` accepts that.
+-- The script supplies the actions. An added entry is started, and a removed one is stopped. A
+-- changed entry is passed to `update`, if there is such an action. Otherwise, it is restarted,
+-- unless only its placement (the settings that select nodes) has changed and the action `place`
+-- accepts that.
 --
--- An *instance* is whatever the action `start` returns. The entry point is apply(), at the end of the file.
+-- An *instance* is whatever the action `start` returns. The entry point is apply(), at the end of
+-- the file.
 --
--- Entries are kept and compared as MessagePack. `wanted` always maps the new names to their encoded entries.
+-- Entries are kept and compared as MessagePack. `wanted` always maps the new names to their encoded
+-- entries.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
@@ -28,8 +31,8 @@ local ENTRIES_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit
 local Reconciler = {}
 Reconciler.__index = Reconciler
 
--- The actions receive copies of the entries, so that modifications made by an action are not mistaken for
--- configuration changes.
+-- The actions receive copies of the entries, so that modifications made by an action are not
+-- mistaken for configuration changes.
 function Reconciler:start(name, encoded)
   self.running[name] = {
     encoded = encoded,
@@ -37,8 +40,8 @@ function Reconciler:start(name, encoded)
   }
 end
 
--- If only the placement has changed, offers the new one to the action `place`. Returns true if it is
--- accepted.
+-- If only the placement has changed, offers the new one to the action `place`. Returns true if it
+-- is accepted.
 function Reconciler:try_place(running, encoded)
   if not self.actions.place then
     return false
@@ -61,8 +64,8 @@ function Reconciler:try_place(running, encoded)
   return true
 end
 
--- Returns true if an instance can keep running with its new entry, which is nil after a removal. A new
--- placement is applied here, whereas start_wanted() calls the action `update`.
+-- Returns true if an instance can keep running with its new entry, which is nil after a removal. A
+-- new placement is applied here, whereas start_wanted() calls the action `update`.
 function Reconciler:try_keep(running, encoded)
   if not encoded then
     return false
@@ -112,8 +115,9 @@ function Reconciler:stop_obsolete(wanted)
   return stops
 end
 
--- Starts or updates each entry as soon as possible. A restarted entry waits only for its own instance. The
--- others wait for all removals, because a new entry may be a removed one under another name.
+-- Starts or updates each entry as soon as possible. A restarted entry waits only for its own
+-- instance. The others wait for all removals, because a new entry may be a removed one under
+-- another name.
 ---@param waiting string[] Names of the entries to handle, in the order of the list.
 ---@param stops reconciler.Stops
 function Reconciler:start_wanted(waiting, wanted, stops)
@@ -147,8 +151,8 @@ function Reconciler:start_wanted(waiting, wanted, stops)
   end
 end
 
--- Starts, updates and stops instances to match the entries. After an error, `running` is still accurate, so
--- that the caller can apply the previous entries again.
+-- Starts, updates and stops instances to match the entries. After an error, `running` is still
+-- accurate, so that the caller can apply the previous entries again.
 function Reconciler:apply(entries)
   local wanted = {}
   local order = {}

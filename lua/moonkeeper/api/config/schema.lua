@@ -1,10 +1,11 @@
 -- Checks the schema that a script passes to mk.config.declare, and defines the predefined formats.
 --
--- A schema maps the name of each setting to a *rule* (mk.ConfigRule in meta/moonkeeper.lua), whose fields
--- are called *attributes*. An attribute that could not be enforced is an error.
+-- A schema maps the name of each setting to a *rule* (mk.ConfigRule in meta/moonkeeper.lua), whose
+-- fields are called *attributes*. An attribute that could not be enforced is an error.
 --
--- Rules nest in three ways: `fields` is the schema of a record, `items` is the rule for the elements of a
--- list, and `values` is the rule for the values of a map. A rule with `removed` marks a former setting.
+-- Rules nest in three ways: `fields` is the schema of a record, `items` is the rule for the
+-- elements of a list, and `values` is the rule for the values of a map. A rule with `removed` marks
+-- a former setting.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local tree = require "moonkeeper.api.config.tree"
@@ -36,7 +37,8 @@ local function find_time_zone_problem(tz)
   return find_schedule_problem("@daily", tz) -- The expression is valid, so only the zone can fail.
 end
 
--- The values of the attribute `format`. find_problem(value) returns a message if the value is invalid.
+-- The values of the attribute `format`. find_problem(value) returns a message if the value is
+-- invalid.
 local FORMATS = {
   name = { type = "string", find_problem = find_name_problem },
   environment = { type = "table", find_problem = find_environment_problem },
@@ -95,7 +97,8 @@ local function check_format(path, rule)
   end
 end
 
--- `unique` is true to compare the elements of a list, or else names the field by which they are compared.
+-- `unique` is true to compare the elements of a list, or else names the field by which they are
+-- compared.
 local function check_unique(path, rule)
   local items = rule.items
   local compares_items = items and rule.unique == true
@@ -130,7 +133,8 @@ local function check_rule(path, rule)
   end
 end
 
--- Raises an error for the first invalid rule. In messages, `prefix` precedes the name of the setting.
+-- Raises an error for the first invalid rule. In messages, `prefix` precedes the name of the
+-- setting.
 function check_schema(prefix, schema)
   for _, key in ipairs(tree.list_key_names(schema)) do
     check_rule(prefix .. key, schema[key])

@@ -1,15 +1,16 @@
 -- Checks settings against a valid schema (see schema.lua), and fills in their defaults.
 --
--- A check raises an error for the first violation of its rule. That error is recorded, and the validation
--- continues with the next setting. `path` names a setting in messages, as in "jobs[1].env".
+-- A check raises an error for the first violation of its rule. That error is recorded, and the
+-- validation continues with the next setting. `path` names a setting in messages, as in
+-- "jobs[1].env".
 --
--- A tool outside the cluster may not know the value of a reference (deploy/references.lua). The reference is
--- then *unchecked*, and the setting contains the reference's default or else a *placeholder* of the right
--- type.
+-- A tool outside the cluster may not know the value of a reference (deploy/references.lua). The
+-- reference is then *unchecked*, and the setting contains the reference's default or else a
+-- *placeholder* of the right type.
 --
 -- The entry point is list_errors(), which recurses through checks.fields(), collect_errors() and
--- check_value(). Their argument `errors` is both the list of messages and the context of the validation
--- (config.Errors).
+-- check_value(). Their argument `errors` is both the list of messages and the context of the
+-- validation (config.Errors).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -23,8 +24,9 @@ local validator = {}
 
 local may_lack_secret = setmetatable({}, { __mode = "k" }) -- set of validated tables
 
---- Returns true if the table has been validated against a schema that has the setting `missing_secret`. With
---- that setting, a script declares that it can handle a job whose reference this node could not read.
+--- Returns true if the table has been validated against a schema that has the setting
+--- `missing_secret`. With that setting, a script declares that it can handle a job whose reference
+--- this node could not read.
 function validator.may_lack_secret(values)
   return may_lack_secret[values] == true
 end
@@ -33,7 +35,8 @@ local function fail(path, text, ...)
   error(("config: %s " .. text):format(path, ...), 0)
 end
 
--- One check for each attribute of a rule. check_value() calls them, and those for tables call it again.
+-- One check for each attribute of a rule. check_value() calls them, and those for tables call it
+-- again.
 local checks = {}
 
 function checks.type(path, value, rule)
@@ -95,8 +98,8 @@ local function to_reference_path(path)
   return "config." .. path:gsub("%[(%d+)%]", ".%1")
 end
 
--- Only the type of a placeholder can be checked. If the rule names a value that the script is sure to
--- accept, that value replaces the placeholder in the settings, at `keys`.
+-- Only the type of a placeholder can be checked. If the rule names a value that the script is sure
+-- to accept, that value replaces the placeholder in the settings, at `keys`.
 function checks.placeholder(path, value, rule, errors, keys)
   checks.type(path, value, rule)
   if rule.default ~= nil then
@@ -108,8 +111,9 @@ function checks.placeholder(path, value, rule, errors, keys)
   end
 end
 
--- Calls the function in the attribute `check`. If some values are not the real ones, find_problem() calls it
--- instead, and drops an objection that depends on an unchecked value or could publish a secret.
+-- Calls the function in the attribute `check`. If some values are not the real ones, find_problem()
+-- calls it instead, and drops an objection that depends on an unchecked value or could publish a
+-- secret.
 function checks.custom(path, value, rule, errors)
   local has_real_values = not errors.is_public and not next(errors.unchecked)
   if has_real_values then
@@ -122,8 +126,8 @@ function checks.custom(path, value, rule, errors)
   end
 end
 
--- Applies a rule to a value. Raises an error if the value itself is invalid, and adds the errors of its
--- fields and elements to `errors`.
+-- Applies a rule to a value. Raises an error if the value itself is invalid, and adds the errors of
+-- its fields and elements to `errors`.
 ---@param errors config.Errors
 local function check_value(path, value, rule, errors)
   local unchecked = next(errors.unchecked) and errors.unchecked[to_reference_path(path)]
@@ -188,7 +192,8 @@ local function list_valid_keys(schema)
   return keys
 end
 
--- Returns the keys that an error may suggest. Only mk.config itself is meant to set `missing_secret`.
+-- Returns the keys that an error may suggest. Only mk.config itself is meant to set
+-- `missing_secret`.
 local function list_public_keys(known)
   local keys = {}
   for _, key in ipairs(known) do
@@ -199,7 +204,8 @@ local function list_public_keys(known)
   return keys
 end
 
--- Records an error for each unknown or removed key. Returns the set of the keys that these errors suggest.
+-- Records an error for each unknown or removed key. Returns the set of the keys that these errors
+-- suggest.
 local function reject_invalid_keys(prefix, values, schema, known, errors)
   local suggested = {}
   for _, key in ipairs(tree.list_key_names(values)) do
@@ -264,7 +270,8 @@ function checks.items(path, list, rule, errors)
   end
 end
 
--- Checks that the elements have distinct values for `key`, or are themselves distinct if `key` is true.
+-- Checks that the elements have distinct values for `key`, or are themselves distinct if `key` is
+-- true.
 function checks.unique(path, list, key, unchecked)
   local first = {} -- position of the first element with each value
   local function path_at(i)

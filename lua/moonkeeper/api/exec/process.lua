@@ -5,9 +5,9 @@
 --   drain()        reads a stream to its end;
 --   write_input()  writes the option `stdin`, for mk.exec.run only.
 --
--- If a stream is captured for mk.exec.run or passed to on_output, a *reader* goes first. It is a child of the
--- task that has started the program, and is canceled with it. drain() then takes over without on_output, so
--- that the program can stop gracefully, and its last output is logged.
+-- If a stream is captured for mk.exec.run or passed to on_output, a *reader* goes first. It is a
+-- child of the task that has started the program, and is canceled with it. drain() then takes over
+-- without on_output, so that the program can stop gracefully, and its last output is logged.
 --
 -- A process is running, then possibly stopping (`stopping_ms`), and finally ended (`exited`). It is
 -- *abandoned* if monitor() has ended without an exit status.
@@ -21,7 +21,8 @@ local process = {}
 local PARTIAL_TEXT <const> = true -- for core.mark_error_harmless()
 local OUTPUT_MAX = 1 << 20
 local STREAMS = { "stdout", "stderr" }
-local UNRECEIVED_MAX = 16 -- A lasting task may start any number of programs without waiting for them.
+-- A lasting task may start any number of programs without waiting for them.
+local UNRECEIVED_MAX = 16
 local LINE_MAX = 8192 -- A longer line is logged in pieces.
 local UTF8_CONTINUATION_MIN = 0x80
 local UTF8_CONTINUATION_MAX = 0xBF
@@ -76,11 +77,14 @@ local Process = {}
 Process.__index = Process
 Process.__name = "process"
 
--- By task, its processes with an `interruption`, or an `output_error` that neither run nor wait has received.
+-- By task, its processes with an `interruption`, or an `output_error` that neither run nor wait has
+-- received.
 local unreceived = setmetatable({}, { __mode = "k" })
-local is_end_of_work = setmetatable({}, { __mode = "k" }) -- set of the results of describe_end_of_work()
+-- set of the results of describe_end_of_work()
+local is_end_of_work = setmetatable({}, { __mode = "k" })
 
---- Returns the error for a program that cannot "run" or "finish", because its exclusive work has ended.
+--- Returns the error for a program that cannot "run" or "finish", because its exclusive work has
+--- ended.
 function process.describe_end_of_work(action, program)
   local cause = "the exclusive work that registered this callback has ended. Register the callback "
     .. "outside of that work, such as in the main chunk, or run the program from a task or timer of the work"
@@ -106,8 +110,8 @@ local function get_status(p)
   return p.status
 end
 
--- An error of on_output must not go unnoticed. Unless mk.exec.run or Process:wait returns it first, the
--- starter fails with it when it ends.
+-- An error of on_output must not go unnoticed. Unless mk.exec.run or Process:wait returns it first,
+-- the starter fails with it when it ends.
 local function add_unreceived(p)
   local list = unreceived[p.starter] or {}
   unreceived[p.starter] = list
@@ -141,14 +145,16 @@ local function receive_output_error(p)
   return p.output_error
 end
 
---- Returns the first error of on_output that the current task has not received from its programs, or nil.
+--- Returns the first error of on_output that the current task has not received from its programs,
+--- or nil.
 function process.find_unreceived_error()
   local list = unreceived[core.current()]
   local p = list and list[1]
   return p and (p.output_error or p.interruption)
 end
 
--- Returns true if the output cannot end before the current task does, because on_output is waiting for it.
+-- Returns true if the output cannot end before the current task does, because on_output is waiting
+-- for it.
 local function is_within_on_output(p)
   for _, reader in ipairs(p.readers) do
     local is_under_reader = core.lookup_inherited { [reader] = true }
@@ -159,7 +165,8 @@ local function is_within_on_output(p)
   return false
 end
 
---- Waits up to ms until the streams that are read in the background have ended. Returns false on timeout.
+--- Waits up to ms until the streams that are read in the background have ended. Returns false on
+--- timeout.
 function process.wait_for_output(p, ms)
   local until_ms = core.until_ms(ms)
   for _, stream in ipairs(STREAMS) do
@@ -184,7 +191,8 @@ function process.has_pending_calls(p)
   return false
 end
 
---- Cancels the readers that call on_output. The rest of the output is still read, without that function.
+--- Cancels the readers that call on_output. The rest of the output is still read, without that
+--- function.
 function process.cancel_on_output(p, reason)
   if not p.on_output then
     return
@@ -194,19 +202,21 @@ function process.cancel_on_output(p, reason)
   end
 end
 
--- Waits for on_output, if there is one, until ON_OUTPUT_MS after since_ms. Returns false on timeout.
+-- Waits for on_output, if there is one, until ON_OUTPUT_MS after since_ms. Returns false on
+-- timeout.
 local function await_on_output(p, since_ms)
   local left_ms = math.max(0, since_ms + ON_OUTPUT_MS - core.now_ms())
   return not p.on_output or process.wait_for_output(p, left_ms)
 end
 
--- Returns true if the program has received the stop signal, or was ended by a signal, as with Process:kill.
+-- Returns true if the program has received the stop signal, or was ended by a signal, as with
+-- Process:kill.
 local function was_stopped(p)
   return p.stopping_ms or (p.status and p.status.signal)
 end
 
--- Waits for the rest of the output of a process that has exited. If the process had to be stopped, its
--- starter may no longer serve on_output, which therefore has a time limit.
+-- Waits for the rest of the output of a process that has exited. If the process had to be stopped,
+-- its starter may no longer serve on_output, which therefore has a time limit.
 local function await_last_output(p, since_ms)
   if was_stopped(p) and not await_on_output(p, since_ms) then
     local cause = "on_output has not finished within a minute after its program was stopped"
@@ -217,8 +227,9 @@ local function await_last_output(p, since_ms)
   process.wait_for_output(p)
 end
 
---- Waits for the rest of the output, on behalf of a starter whose function has returned. If the program has
---- exited by itself, on_output has no time limit, and `status` shows a warning after ON_OUTPUT_MS instead.
+--- Waits for the rest of the output, on behalf of a starter whose function has returned. If the
+--- program has exited by itself, on_output has no time limit, and `status` shows a warning after
+--- ON_OUTPUT_MS instead.
 function process.finish_output(p, since_ms)
   if was_stopped(p) or await_on_output(p, since_ms) then
     return await_last_output(p, since_ms)
@@ -256,8 +267,9 @@ function Process:wait(ms)
   if not wait_for_exit(self, ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
-  -- The last call of on_output may still fail. The wait is limited, because that call may in turn be
-  -- waiting for the caller. A deferred function has too little time, so its task waits afterward.
+  -- The last call of on_output may still fail. The wait is limited, because that call may in turn
+  -- be waiting for the caller. A deferred function has too little time, so its task waits
+  -- afterward.
   if self.on_output and not is_within_on_output(self) and not core.is_in_deferred() then
     process.wait_for_output(self, math.max(0, math.min(until_ms - core.now_ms(), ON_OUTPUT_MS)))
   end
@@ -266,8 +278,8 @@ function Process:wait(ms)
   if not err then
     return get_status(self)
   end
-  -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end. So does a
-  -- timer that polls, although each of its calls is a new task.
+  -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end. So
+  -- does a timer that polls, although each of its calls is a new task.
   if ms and is_repeated then
     error(err, 0)
   end
@@ -281,10 +293,10 @@ function Process:kill(signal)
   core.process_signal(self.handle, signal or "KILL")
 end
 
--- The runtime counts the time that a task loses to timeouts (src/script/tasks/stalls.h). This function adds a
--- wait for the program that has timed out, and the time that the program has taken to stop. It is called only
--- for a program that is stopped, because a script may also use a time limit merely to do something else
--- between its waits.
+-- The runtime counts the time that a task loses to timeouts (src/script/tasks/stalls.h). This
+-- function adds a wait for the program that has timed out, and the time that the program has taken
+-- to stop. It is called only for a program that is stopped, because a script may also use a time
+-- limit merely to do something else between its waits.
 local function note_timeout(p)
   if p.timed_out_ms and p.starter then
     local stop_ms = p.stopping_ms and core.now_ms() - p.stopping_ms or 0
@@ -352,8 +364,8 @@ local function read(p, stream, ms)
   return data
 end
 
--- Passes a chunk to fn, which is on_output or the sink, and reports any error. An error does not end the
--- reading, and the next chunk is passed on as usual.
+-- Passes a chunk to fn, which is on_output or the sink, and reports any error. An error does not
+-- end the reading, and the next chunk is passed on as usual.
 local function call_with_output(p, fn, data)
   p.open_calls = p.open_calls + 1
   local ok, failure, _, trace = callback.try(callback.call, fn, data)
@@ -370,8 +382,8 @@ local function call_with_output(p, fn, data)
   end
 end
 
---- Returns an explanation if the program has failed in a way that the systemd sandbox can cause. A program
---- with a user runs outside the sandbox. Captured stderr must have been read.
+--- Returns an explanation if the program has failed in a way that the systemd sandbox can cause. A
+--- program with a user runs outside the sandbox. Captured stderr must have been read.
 function process.find_sandbox_hint(p)
   local has_error_code = p.status and p.status.code and p.status.code ~= 0
   if p.user or not has_error_code then
@@ -383,8 +395,9 @@ function process.find_sandbox_hint(p)
   return core.process_sandbox_hint(p.last_errors)
 end
 
--- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
--- read, unless on_output is the caller. "..." precedes the text if earlier output has been dropped.
+-- Returns the most recent output, or nil. If the process has exited, first waits until all output
+-- has been read, unless on_output is the caller. "..." precedes the text if earlier output has been
+-- dropped.
 function Process:tail()
   if self.exited.is_set and not is_within_on_output(self) then
     await_last_output(self, core.now_ms())
@@ -441,7 +454,8 @@ end
 
 -- Returns a position at or before `last` that does not split a UTF-8 character.
 local function utf8_boundary(text, last)
-  -- `at` looks for the first byte of the next piece. A character has at most three continuation bytes.
+  -- `at` looks for the first byte of the next piece. A character has at most three continuation
+  -- bytes.
   for at = last + 1, last - 2, -1 do
     local byte = text:byte(at)
     if byte < UTF8_CONTINUATION_MIN or byte > UTF8_CONTINUATION_MAX then
@@ -451,9 +465,9 @@ local function utf8_boundary(text, last)
   return last
 end
 
--- Returns a closable value that sets the event, even if the task is canceled. When an app stops, the daemon
--- tasks that serve a process are canceled. The owner of the process, such as a health monitor, may be
--- unwinding at the same time, and must not wait for events that would never be set.
+-- Returns a closable value that sets the event, even if the task is canceled. When an app stops,
+-- the daemon tasks that serve a process are canceled. The owner of the process, such as a health
+-- monitor, may be unwinding at the same time, and must not wait for events that would never be set.
 local function set_on_exit(event)
   return setmetatable({}, {
     __close = function()
@@ -519,8 +533,9 @@ local function read_for_starter(p, stream)
   end
 end
 
--- A reader that was canceled with its starter is no error of the program, so that the starter's cleanup can
--- still wait for the status. If that has cut a call short, however, the starter must not succeed.
+-- A reader that was canceled with its starter is no error of the program, so that the starter's
+-- cleanup can still wait for the status. If that has cut a call short, however, the starter must
+-- not succeed.
 local function on_reader_failed(p, err)
   if not p.starter or core.standing(p.starter) == "succeeding" then
     fail_output(p, err)
@@ -530,8 +545,8 @@ local function on_reader_failed(p, err)
   end
 end
 
--- Runs as a daemon task. Waits for the stream's reader, if there is one, including the deferred functions of
--- on_output. Then reads whatever is left of the stream.
+-- Runs as a daemon task. Waits for the stream's reader, if there is one, including the deferred
+-- functions of on_output. Then reads whatever is left of the stream.
 local function drain(p, stream, reader)
   local _ <close> = set_on_exit(p.drained[stream])
   if reader then
@@ -541,7 +556,8 @@ local function drain(p, stream, reader)
     end
   end
   if not p.has_ended[stream] then
-    p.captured[stream] = nil -- A capture is unfinished only if its reader has failed, so it is dropped.
+    -- A capture is unfinished only if its reader has failed, so it is dropped.
+    p.captured[stream] = nil
     read_to_end(p, stream, p.sink)
   end
 end
@@ -552,8 +568,8 @@ local function start_reading(p, stream)
     reader = core.spawn_reader(read_for_starter, p, stream)
     table.insert(p.readers, reader)
   end
-  -- The event is stored last. If the task cannot be started, nothing must wait for an event that is never
-  -- set.
+  -- The event is stored last. If the task cannot be started, nothing must wait for an event that is
+  -- never set.
   local drained = task.event()
   core.start_daemon(drain, p, stream, reader)
   p.drained[stream] = drained
@@ -584,8 +600,9 @@ end
 
 local warned_ms = {} -- when leftover processes were last logged, by their name
 
--- Warns about a descendant that has outlived the program, and returns the text for the field `leftovers` of
--- the exit status. The warnings are limited, because a periodic check would otherwise flood the log.
+-- Warns about a descendant that has outlived the program, and returns the text for the field
+-- `leftovers` of the exit status. The warnings are limited, because a periodic check would
+-- otherwise flood the log.
 local function report_leftovers(p, name)
   local text = (
     "%s was stopped because it outlived the program; run a daemon in the foreground with "
@@ -643,7 +660,8 @@ local function write_input(p, input)
   core.process_close_input(p.handle)
 end
 
--- Appends a hint to the output. Scripts quote the output in their errors, and would overlook another field.
+-- Appends a hint to the output. Scripts quote the output in their errors, and would overlook
+-- another field.
 local function append_hint(result, hint)
   for _, name in ipairs { "stderr", "tail" } do
     if result[name] then
@@ -653,8 +671,9 @@ local function append_hint(result, hint)
   end
 end
 
---- Implements mk.exec.run for a started process: captures its output, writes its input, and stops it after
---- timeout_ms. Returns the mk.RunResult. Raises its `stop_error`, or an error in handling the output.
+--- Implements mk.exec.run for a started process: captures its output, writes its input, and stops
+--- it after timeout_ms. Returns the mk.RunResult. Raises its `stop_error`, or an error in handling
+--- the output.
 function process.await_result(p, opts)
   local _ <close> = label_wait(p)
   local result = { timed_out = false, truncated = false }
@@ -678,7 +697,8 @@ function process.await_result(p, opts)
   end
   for stream, chunks in pairs(p.captured) do
     p.captured[stream] = nil
-    result[stream] = p.has_ended[stream] and table.concat(chunks) -- A stopping app may have cut it short.
+    -- A stopping app may have cut it short.
+    result[stream] = p.has_ended[stream] and table.concat(chunks)
     result.truncated = result.truncated or p.offset[stream] > p.max_bytes
   end
   if opts.tail_bytes then

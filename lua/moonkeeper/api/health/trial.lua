@@ -1,6 +1,6 @@
--- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without raising an
--- error, and postpone its acceptance. This module runs in that app, except for format_failure() and
--- ask_for_delay(), which the app manager uses.
+-- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without
+-- raising an error, and postpone its acceptance. This module runs in that app, except for
+-- format_failure() and ask_for_delay(), which the app manager uses.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 
@@ -33,8 +33,8 @@ function trial.format_failure(node, reason)
   return text:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
 end
 
--- A trial has the `version` on trial, the number of the `previous` version, its duration `period_ms`, and the
--- `rollout_id`. Rollouts are stored in the state machine "mk.apps".
+-- A trial has the `version` on trial, the number of the `previous` version, its duration
+-- `period_ms`, and the `rollout_id`. Rollouts are stored in the state machine "mk.apps".
 local Trial = {}
 Trial.__index = Trial
 Trial.__name = "trial"
@@ -55,9 +55,9 @@ function Trial:fail(reason)
   )
 end
 
---- Returns the trial of the calling app's version, or nil if that version is not on trial or the query fails.
---- A node loads such a version only after it has applied the entry with which it joins the rollout, so a
---- local read suffices.
+--- Returns the trial of the calling app's version, or nil if that version is not on trial or the
+--- query fails. A node loads such a version only after it has applied the entry with which it joins
+--- the rollout, so a local read suffices.
 function trial.find()
   local info = core.info()
   if not info.app_version then
@@ -77,7 +77,8 @@ function trial.find()
   }, Trial)
 end
 
---- Returns whether the calling app's version with this number has failed its trial, or nil and an error.
+--- Returns whether the calling app's version with this number has failed its trial, or nil and an
+--- error.
 function trial.is_rejected(number)
   local app, err = core.request(
     "query",
@@ -100,7 +101,7 @@ function trial.is_rejected(number)
   return false
 end
 
--- ---- the end of the trial ------------------------------------------------------------------------
+-- ---- the end of the trial -----------------------------------------------------------------------
 
 local checks = {}
 
@@ -108,7 +109,8 @@ local function topic_of(app)
   return "moonkeeper.trial." .. app
 end
 
--- Answers ask_for_delay() with the first reason that a function of on_trial_end returns, or with false.
+-- Answers ask_for_delay() with the first reason that a function of on_trial_end returns, or with
+-- false.
 local function run_checks()
   local current = trial.find()
   if not current then
@@ -123,8 +125,9 @@ local function run_checks()
   return false
 end
 
---- Implements mk.health.on_trial_end(). fn(trial) is called before the version is accepted, and can return
---- a reason to delay that. The first registration installs the handler that ask_for_delay() calls.
+--- Implements mk.health.on_trial_end(). fn(trial) is called before the version is accepted, and can
+--- return a reason to delay that. The first registration installs the handler that ask_for_delay()
+--- calls.
 function trial.on_end(fn)
   if type(fn) ~= "function" then
     error("on_trial_end(fn): fn must be a function", 2)

@@ -1,5 +1,5 @@
--- Passes an event from the calling app to the recorder, which writes the event history and runs in the app
--- manager's Lua state.
+-- Passes an event from the calling app to the recorder, which writes the event history and runs in
+-- the app manager's Lua state.
 local core = require "moonkeeper.core"
 
 ---@param event table A partial record; see apps/history/README.md. If its field `lapse` describes the

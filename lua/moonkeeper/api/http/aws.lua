@@ -1,10 +1,12 @@
 -- AWS Signature Version 4 for mk.http.
 --
--- libcurl's implementation is not used, because version 7.88 neither sorts the query nor encodes the path, so
--- that AWS rejects many of its requests. A signature that is computed here also reaches mock servers.
+-- libcurl's implementation is not used, because version 7.88 neither sorts the query nor encodes
+-- the path, so that AWS rejects many of its requests. A signature that is computed here also
+-- reaches mock servers.
 --
--- The client and AWS each reduce the request to the same *canonical* text. The signature is an HMAC over a
--- hash of that text, with a key derived from the secret and the *scope*, DATE/REGION/SERVICE/aws4_request.
+-- The client and AWS each reduce the request to the same *canonical* text. The signature is an HMAC
+-- over a hash of that text, with a key derived from the secret and the *scope*,
+-- DATE/REGION/SERVICE/aws4_request.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -72,7 +74,8 @@ local function canonical_path(path, service)
     if segment == ".." then
       segments[#segments] = nil
     elseif segment ~= "." then
-      segments[#segments + 1] = core.url.encode(segment) -- The other services expect a second encoding.
+      -- The other services expect a second encoding.
+      segments[#segments + 1] = core.url.encode(segment)
     end
   end
   if path:find "/$" then
@@ -113,7 +116,8 @@ local function append_header(fields, name, value)
   table.insert(fields, value)
 end
 
--- Appends the headers that a signature requires to request.fields. Returns the result of canonical_values.
+-- Appends the headers that a signature requires to request.fields. Returns the result of
+-- canonical_values.
 local function add_headers(request, opts, host, time)
   local fields = request.fields
   local values = canonical_values(request.fields)
@@ -148,8 +152,9 @@ local function compute_signature(secret, scope, time, canonical_request)
   return core.hex.encode(crypto.hmac("sha256", key, text))
 end
 
--- Signs a request in place. `fields` alternates between header names and values. The URL is rewritten so that
--- the server cannot interpret it differently. A malformed URL is left for the client to reject.
+-- Signs a request in place. `fields` alternates between header names and values. The URL is
+-- rewritten so that the server cannot interpret it differently. A malformed URL is left for the
+-- client to reject.
 ---@param request { method: string, url: string, fields: string[], body: string }
 ---@param opts mk.AwsOptions
 ---@param wall_ms integer Unix time of the request

@@ -27,7 +27,8 @@ local function count_days_since_epoch(year, month, day)
   local months_since_march = (month - MONTHS.Mar) % 12
   local leap_days = year // 4 - year // 100 + year // 400
   -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
-  -- Adding 2 makes the division round to the right sums: 0 for March, 31 for April, 61 for May, 92 for June.
+  -- Adding 2 makes the division round to the right sums: 0 for March, 31 for April, 61 for May, 92
+  -- for June.
   local days_before_month = (153 * months_since_march + 2) // 5
   return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
 end
@@ -58,8 +59,8 @@ local function parse_date(text)
   return math.tointeger(seconds * 1000)
 end
 
--- Returns the delay in ms, or nil if the header is missing or malformed. A date is measured against the
--- server's clock. `headers` has lowercase names.
+-- Returns the delay in ms, or nil if the header is missing or malformed. A date is measured against
+-- the server's clock. `headers` has lowercase names.
 local function parse_retry_after(headers)
   local value = headers["retry-after"]
   if not value then

@@ -1,8 +1,8 @@
 -- mk.kv.follow: mirrors the keys under a prefix, hiding gaps and failures of the underlying watch.
 --
--- Each new watch, and each gap, starts with a listing of all keys. The script's function is called only for
--- the differences between that listing and the keys that it has received. A failed call is repeated until it
--- succeeds or its key changes again.
+-- Each new watch, and each gap, starts with a listing of all keys. The script's function is called
+-- only for the differences between that listing and the keys that it has received. A failed call is
+-- repeated until it succeeds or its key changes again.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
@@ -22,8 +22,8 @@ local function list_deleted(versions, listed)
   return deleted
 end
 
--- The calls share a task, so their deferred functions accumulate until `follow` ends. One such call may be a
--- deliberate setup, but a second one is reported.
+-- The calls share a task, so their deferred functions accumulate until `follow` ends. One such call
+-- may be a deliberate setup, but a second one is reported.
 ---@class follow.DeferCheck
 ---@field fn function The script's function.
 ---@field defers integer Number of the task's deferred functions after the previous call.
@@ -75,12 +75,14 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
       return
     end
     versions[name] = version
-    retrier:call(name, name, value, version) -- The name is both the retrier's key and fn's first argument.
+    -- The name is both the retrier's key and fn's first argument.
+    retrier:call(name, name, value, version)
     defer_check:after_call()
   end
   while true do
     if listed then
-      -- If the last listing's fn(nil) has failed, repeating it now would end this listing too early.
+      -- If the last listing's fn(nil) has failed, repeating it now would end this listing too
+      -- early.
       retrier:forget(LISTING)
     end
     -- Repetitions and changes alternate, so that neither can hold up the other.
@@ -113,8 +115,9 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
   end
 end
 
---- Runs forever. Calls fn(name, value, version) for each existing key and each change, where `name` is the
---- key without the prefix. A deletion has no value or version. Calls fn(nil) at the end of each listing.
+--- Runs forever. Calls fn(name, value, version) for each existing key and each change, where `name`
+--- is the key without the prefix. A deletion has no value or version. Calls fn(nil) at the end of
+--- each listing.
 return function(prefix, fn)
   if type(prefix) ~= "string" or type(fn) ~= "function" then
     error("follow(prefix, fn): a string and a function are required", 2)

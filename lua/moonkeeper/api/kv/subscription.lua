@@ -1,13 +1,14 @@
 -- mk.kv.subscribe: delivers the replicated backlog of a subscription (src/machine/subscriptions).
 --
--- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly reads the
--- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
--- follows a command that this node has applied.
+-- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly
+-- reads the oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient,
+-- because each read follows a command that this node has applied.
 --
--- A batch can be delivered twice. A write of the handler may then fail with `conflict` or `exists`, which
--- counts as a success (util/conflicts.lua). However, the handler may have returned at that error and skipped
--- the rest of the batch. The batch is therefore *split*: it is delivered again one transaction at a time, and
--- a transaction with the same result is delivered one change at a time.
+-- A batch can be delivered twice. A write of the handler may then fail with `conflict` or `exists`,
+-- which counts as a success (util/conflicts.lua). However, the handler may have returned at that
+-- error and skipped the rest of the batch. The batch is therefore *split*: it is delivered again
+-- one transaction at a time, and a transaction with the same result is delivered one change at a
+-- time.
 --
 -- A batch is also split after a lost update, because its own writes may defeat each other in every
 -- attempt. A lost update of a part that cannot be split is a failure.
@@ -57,7 +58,8 @@ local subscription = {}
 
 local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that call handlers
 
--- Returns true if the current task is a subscription handler or one of its descendants, and otherwise nil.
+-- Returns true if the current task is a subscription handler or one of its descendants, and
+-- otherwise nil.
 function subscription.is_in_handler()
   if not next(delivering) then
     return nil
@@ -73,8 +75,9 @@ function subscription.retry(reason)
   return setmetatable({ message = tostring(reason) }, Retry)
 end
 
--- Raises an error if a version that has not passed its trial would change the prefix of a subscription.
--- Changes under the old prefix would not be recorded, so they would be missing after a rollback.
+-- Raises an error if a version that has not passed its trial would change the prefix of a
+-- subscription. Changes under the old prefix would not be recorded, so they would be missing after
+-- a rollback.
 local function check_prefix(name, prefix)
   local version = core.info().app_version
   if not version then
@@ -91,10 +94,10 @@ local function check_prefix(name, prefix)
   end
 end
 
--- ---- events --------------------------------------------------------------------------------------
+-- ---- events -------------------------------------------------------------------------------------
 
--- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer could
--- block the subscription permanently.
+-- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer
+-- could block the subscription permanently.
 local function decode_item(item)
   if item.dropped then
     return { type = "gap", count = item.dropped }
@@ -122,7 +125,7 @@ local function decode_batch(name, items)
   return events
 end
 
--- ---- delivery ------------------------------------------------------------------------------------
+-- ---- delivery -----------------------------------------------------------------------------------
 
 --- Delivers the changes of one subscription until this node loses leadership.
 ---@class subscription.Consumer
@@ -156,7 +159,8 @@ end
 
 Consumer.__close = Consumer.clear_report
 
--- Repeats a request about this subscription until it succeeds. `send` is raft.propose or raft.query.
+-- Repeats a request about this subscription until it succeeds. `send` is raft.propose or
+-- raft.query.
 -- Returns nil and an error if the failure is permanent.
 function Consumer:request(send, name, args, opts)
   args.name = self.name
@@ -178,8 +182,9 @@ function Consumer:propose(name, args)
   return self:request(raft.propose, name, args, { fence = self.lead })
 end
 
--- Waits for a batch of at most `limit` changes, or else of one transaction. The version of the backlog is its
--- last sequence number plus 1, so the query blocks while all changes have been acknowledged.
+-- Waits for a batch of at most `limit` changes, or else of one transaction. The version of the
+-- backlog is its last sequence number plus 1, so the query blocks while all changes have been
+-- acknowledged.
 function Consumer:read_batch(limit)
   return self:request(
     raft.query,
@@ -199,7 +204,8 @@ local function can_split(items, is_from_map)
   return not is_one_transaction(items) or (#items > 1 and is_from_map)
 end
 
--- Notes in `consumer.must_split` whether the handler has raised a lost update that calls for a split.
+-- Notes in `consumer.must_split` whether the handler has raised a lost update that calls for a
+-- split.
 -- Unlike pcall, closing this leaves the error and its traceback to the task.
 local RaisedConflict = {}
 
@@ -263,8 +269,9 @@ function Consumer:find_batch_limit()
   return is_split and 1 or self.settings.batch
 end
 
--- Calls the handler in a separate task. Returns true and the result of call_handler(), or false, the error
--- and its public text. `is_partial` is true for a single change after which its transaction continues.
+-- Calls the handler in a separate task. Returns true and the result of call_handler(), or false,
+-- the error and its public text. `is_partial` is true for a single change after which its
+-- transaction continues.
 function Consumer:supervise_call(items, is_partial)
   self.must_split = false
   local where = "subscription " .. self.name
@@ -275,8 +282,10 @@ function Consumer:supervise_call(items, is_partial)
   return ok, result, text
 end
 
--- Like supervise_call(), but splits a single transaction into its changes if the handler requires that.
--- The backlog cannot acknowledge a part of a transaction, so only `next_change` records the progress.
+-- Like supervise_call(), but splits a single transaction into its changes if the handler requires
+-- that.
+-- The backlog cannot acknowledge a part of a transaction, so only `next_change` records the
+-- progress.
 function Consumer:attempt_batch(items)
   if not self.next_change then
     local ok, result, text = self:supervise_call(items)
@@ -297,8 +306,9 @@ function Consumer:attempt_batch(items)
   return true
 end
 
--- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
--- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
+-- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or
+-- nil and an error. Each attempt reads the batch again to detect whether the subscription has been
+-- deleted.
 function Consumer:deliver_batch()
   local limit = self:find_batch_limit()
   local pause_ms = self.settings.retry_ms
@@ -372,8 +382,8 @@ function Consumer:consume()
   return err
 end
 
--- Waits until a deleted subscription exists again. The script does not recreate the subscription, because an
--- administrator may have deleted it to unblock writers.
+-- Waits until a deleted subscription exists again. The script does not recreate the subscription,
+-- because an administrator may have deleted it to unblock writers.
 function Consumer:await_recreation()
   repeat
     task.sleep(self.settings.retry_max_ms)
@@ -389,7 +399,8 @@ function Consumer:run()
     if not has_subscribed or err.code == "too_large" then
       error(err, 0)
     end
-    -- `fenced` means that the subscription was deleted and created again, so consume() only needs its new ID.
+    -- `fenced` means that the subscription was deleted and created again, so consume() only needs
+    -- its new ID.
     if err.code ~= "fenced" then
       self:report(tostring(err), "Remove the subscription from the app, or restart the app.")
       self:await_recreation()
@@ -397,7 +408,7 @@ function Consumer:run()
   end
 end
 
--- ---- registration --------------------------------------------------------------------------------
+-- ---- registration -------------------------------------------------------------------------------
 
 -- Validates the arguments of subscribe() and returns the options with defaults filled in.
 local function check_args(name, prefix, handler, opts)
@@ -426,8 +437,9 @@ function subscription.subscribe(name, prefix, handler, opts)
   if core.runs_as_user() then
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
   end
-  -- check_prefix() waits for a query, which this call must not do, so the check is deferred to the end of the
-  -- main chunk. That is early enough, because the previous version of the app stops only afterward.
+  -- check_prefix() waits for a query, which this call must not do, so the check is deferred to the
+  -- end of the main chunk. That is early enough, because the previous version of the app stops only
+  -- afterward.
   if core.info().app_version and core.is_declaring() then
     task.defer(function()
       check_prefix(name, prefix)

@@ -1,6 +1,7 @@
 -- The time budget of a key lease: how a given TTL is divided, and whether the work fits in it.
 --
--- A TTL consists of four consecutive periods, counted from the sending of the last successful renewal.
+-- A TTL consists of four consecutive periods, counted from the sending of the last successful
+-- renewal.
 -- The example is a default singleton with one cleanup command, whose timeout is 1795 ms:
 --
 --   renewal window   13873 ms  The work runs. If no renewal succeeds by the end, it is canceled.
@@ -9,12 +10,13 @@
 --   drift allowance   4182 ms  Unused, because the cluster's clock may be faster: TTL * 2 / 11.
 --   TTL              23000 ms
 --
--- The window is what the other three leave. An *outage* is a time in which no renewal can succeed. It
--- can begin just before a renewal is due, so the work is certain to survive only the window less one
--- renewal interval: 13873 - 2000 = 11873 ms.
+-- The window is what the other three leave. An *outage* is a time in which no renewal can succeed.
+-- It can begin just before a renewal is due, so the work is certain to survive only the window less
+-- one renewal interval: 13873 - 2000 = 11873 ms.
 --
--- The grace period here is the one after failed renewals, and it is shortened until it fits. During a
--- planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.
+-- The grace period here is the one after failed renewals, and it is shortened until it fits. During
+-- a planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that
+-- is.
 --
 -- `cleanup_ms` is always the sum of the timeouts of the lease's cleanup commands.
 local core = require "moonkeeper.core"
@@ -51,7 +53,8 @@ local GRACE_DIVISOR <const> = 5 -- longest default grace period
 local RENEWALS_PER_WINDOW <const> = 3
 
 -- The longest time for which a stall of stall_tolerance_ms can prevent renewals.
--- By default, it is 11820 ms: 10000 for the stall, and 1820 to reconnect, elect a leader and commit.
+-- By default, it is 11820 ms: 10000 for the stall, and 1820 to reconnect, elect a leader and
+-- commit.
 budget.OUTAGE_MS = core.outage_ms()
 budget.GRACE_MS = 2000 -- default of a singleton
 
@@ -73,26 +76,27 @@ function budget.scale(ttl_ms)
   return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
 end
 
--- The default time limits for stopping are fractions of the TTL. If the user has set no TTL, they are
--- fractions of this value instead, so that they do not grow with stall_tolerance_ms as the real TTL does.
+-- The default time limits for stopping are fractions of the TTL. If the user has set no TTL, they
+-- are fractions of this value instead, so that they do not grow with stall_tolerance_ms as the real
+-- TTL does.
 budget.BASE_TTL_MS = budget.scale(10000)
 
--- ---- dividing a given TTL -------------------------------------------------------------------------
+-- ---- dividing a given TTL -----------------------------------------------------------------------
 
--- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
--- slow and the leader's clock running 10% fast.
+-- Returns the duration of a lease on the local clock. The result allows for the holder's clock
+-- running 10% slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms)
   return ttl_ms * SLOW_RATE // FAST_RATE
 end
 
--- The inverse of local_ttl_ms(): returns a TTL that lasts at least local_ms on the local clock. Adding 1
--- makes up for the rounding of the division.
+-- The inverse of local_ttl_ms(): returns a TTL that lasts at least local_ms on the local clock.
+-- Adding 1 makes up for the rounding of the division.
 function budget.add_drift_allowance(local_ms)
   return local_ms * FAST_RATE // SLOW_RATE + 1
 end
 
--- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result includes
--- time for killed processes to exit.
+-- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result
+-- includes time for killed processes to exit.
 function budget.reserve_ms(ttl_ms, cleanup_ms)
   if cleanup_ms > 0 then
     return cleanup_ms + ttl_ms // EXIT_DIVISOR
@@ -105,7 +109,8 @@ local function usable_ms(settings, cleanup_ms)
   return budget.local_ttl_ms(settings.ttl_ms) - budget.reserve_ms(settings.ttl_ms, cleanup_ms)
 end
 
--- Returns the shortest acceptable renewal window. It holds at least two of the user's renewal intervals.
+-- Returns the shortest acceptable renewal window. It holds at least two of the user's renewal
+-- intervals.
 local function window_min_ms(settings)
   return math.max(settings.ttl_ms // WINDOW_MIN_DIVISOR, 2 * (settings.renew_ms or 0))
 end
@@ -151,10 +156,10 @@ local function outlasts_election(settings, cleanup_ms)
     and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
 end
 
--- ---- limits on cleanup, and validation ------------------------------------------------------------
+-- ---- limits on cleanup, and validation ----------------------------------------------------------
 
--- Returns the smallest multiple of STEP_MS that satisfies a condition, by binary search. All greater
--- values must satisfy the condition too.
+-- Returns the smallest multiple of STEP_MS that satisfies a condition, by binary search. All
+-- greater values must satisfy the condition too.
 function budget.find_shortest_ms(condition)
   local low = 0
   local high = STEPS_MAX
@@ -169,19 +174,19 @@ function budget.find_shortest_ms(condition)
   return low * STEP_MS
 end
 
--- Returns the longest cleanup with which the holder outlasts an election, which is one step less than the
--- shortest with which it does not. The result is negative if there is none.
+-- Returns the longest cleanup with which the holder outlasts an election, which is one step less
+-- than the shortest with which it does not. The result is negative if there is none.
 local function cleanup_max_ms(settings)
   return budget.find_shortest_ms(function(cleanup_ms)
     return not outlasts_election(settings, cleanup_ms)
   end) - STEP_MS
 end
 
--- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
--- which leaves most of that time to outages and to further commands.
+-- Returns the default time limit of the next cleanup command: a quarter of the time that renewal
+-- can spare, which leaves most of that time to outages and to further commands.
 -- A TTL of 10 s lasts 8181 ms locally and needs a window of 1000 ms, so the first command gets
--- (8181 - 1000) // 4 = 1795 ms. If the work must survive an election, a command also gets at most half
--- of the cleanup time that this requirement still allows.
+-- (8181 - 1000) // 4 = 1795 ms. If the work must survive an election, a command also gets at most
+-- half of the cleanup time that this requirement still allows.
 function budget.default_timeout_ms(settings, cleanup_ms)
   local basis = settings
   if settings.has_default_ttl then
@@ -194,8 +199,8 @@ function budget.default_timeout_ms(settings, cleanup_ms)
   return math.min(math.max(timeout_ms, TIMEOUT_MIN_MS), budget.TIMEOUT_MAX_MS)
 end
 
--- Returns a message that suggests the shortest sufficient TTL and, if that would also help, a shorter
--- cleanup.
+-- Returns a message that suggests the shortest sufficient TTL and, if that would also help, a
+-- shorter cleanup.
 local function describe_election_error(settings, cleanup_ms)
   local ttl_ms = budget.find_shortest_ms(function(ttl_ms)
     local grace_ms = settings.grace_ms

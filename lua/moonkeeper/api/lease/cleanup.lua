@@ -1,15 +1,17 @@
--- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
--- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
--- monitors the supervisors. A tenure of leader-only work can replace the lease; see leader_tenure.lua.
+-- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that
+-- determines when to run and retry the command (struct process_cleanup in src/port/process.h), so
+-- this module only starts and monitors the supervisors. A tenure of leader-only work can replace
+-- the lease; see leader_tenure.lua.
 --
 -- A lease is released early only if all of its commands have succeeded. Otherwise, it must expire.
 --
--- A command is armed once its supervisor has started, due once the work has ended, and finished once
--- its last supervisor has exited. A negative exit status is the signal that has killed a supervisor.
+-- A command is armed once its supervisor has started, due once the work has ended, and finished
+-- once its last supervisor has exited. A negative exit status is the signal that has killed a
+-- supervisor.
 --
--- A command with a `user` is executed by the *runner* of that account, a separate service. The *cleanup
--- proof* is a secret that releases the lease. If the node crashes, its *guardian* process reveals that secret
--- once the commands have succeeded.
+-- A command with a `user` is executed by the *runner* of that account, a separate service. The
+-- *cleanup proof* is a secret that releases the lease. If the node crashes, its *guardian* process
+-- reveals that secret once the commands have succeeded.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -17,7 +19,8 @@ local private_output = require "moonkeeper.util.private_output"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
---- A cleanup command. It also has the `argv`, `env`, `cwd`, `user` and `drops_net_admin` of its program.
+--- A cleanup command. It also has the `argv`, `env`, `cwd`, `user` and `drops_net_admin` of its
+--- program.
 ---@class cleanup.Command
 ---@field timeout_ms integer Time limit of one attempt.
 ---@field position integer Number of commands that were registered before it. They run after it.
@@ -45,8 +48,8 @@ local STATUS_UNKNOWN = 1 -- A supervisor whose exit status cannot be read counts
 
 local cleanup = {}
 
--- Returns the text that identifies a command in its health problem. A success ends the problem with the same
--- text, so different commands need different texts.
+-- Returns the text that identifies a command in its health problem. A success ends the problem with
+-- the same text, so different commands need different texts.
 local function describe(lease, command)
   -- Health problems are visible to observers, and arguments may be secret.
   if core.has_secrets() then
@@ -58,7 +61,8 @@ local function describe(lease, command)
   end
   local words = {}
   for i, word in ipairs(command.argv) do
-    -- A script is abbreviated. Its length keeps the problems of two scripts with the same first line apart.
+    -- A script is abbreviated. Its length keeps the problems of two scripts with the same first
+    -- line apart.
     words[i] = tostring(word):gsub("\n.+", (" ... (%d bytes)"):format(#tostring(word)))
   end
   return table.concat(words, " ")
@@ -114,22 +118,24 @@ local function start_supervisor(lease, command)
   end
 end
 
--- Replaces a supervisor that a signal has ended with `status`. Returns false if no other one can be started.
+-- Replaces a supervisor that a signal has ended with `status`. Returns false if no other one can be
+-- started.
 --
--- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
--- the handle were released before the replacement supervisor started, the lease could be released early
--- without the command having run.
+-- The guardian treats a killed supervisor as a failed command until the supervisor's handle is
+-- released. If the handle were released before the replacement supervisor started, the lease could
+-- be released early without the command having run.
 local function replace_supervisor(lease, command, status)
   local killed = command.handle
-  -- A runner runs the command when it loses its connection or exits, so the work must not continue. The
-  -- replacement runs the command again to obtain a result.
+  -- A runner runs the command when it loses its connection or exits, so the work must not continue.
+  -- The replacement runs the command again to obtain a result.
   if command.user then
     lease:finish()
   end
   if not pcall(start_supervisor, lease, command) then
     return false
   end
-  -- SIGPIPE means that the runner has exited. After any other signal, it may still be running the command.
+  -- SIGPIPE means that the runner has exited. After any other signal, it may still be running the
+  -- command.
   local may_still_run = command.user and status ~= -core.signal_number "PIPE"
   if may_still_run then
     -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
@@ -141,10 +147,12 @@ local function replace_supervisor(lease, command, status)
   return true
 end
 
--- If a command has run, its supervisor reports one of these outcomes, followed by the end of the output.
+-- If a command has run, its supervisor reports one of these outcomes, followed by the end of the
+-- output.
 local OUTCOMES = { "exit status %d+", "killed by signal %d+", "timed out" }
 
--- Logs the command's output from a line of its supervisor, and returns the text for the health problem.
+-- Logs the command's output from a line of its supervisor, and returns the text for the health
+-- problem.
 local function move_output_to_log(command, line)
   for _, pattern in ipairs(OUTCOMES) do
     local outcome, output = line:match("^(" .. pattern .. "): (.*)")
@@ -153,14 +161,16 @@ local function move_output_to_log(command, line)
       return private_output.describe(outcome, output, command.user)
     end
   end
-  local hint = not command.user and core.process_sandbox_hint(line) -- A runner is outside the sandbox.
+  -- A runner is outside the sandbox.
+  local hint = not command.user and core.process_sandbox_hint(line)
   if hint then
     return line .. "; " .. hint
   end
   return line
 end
 
--- Reports failed cleanup attempts until the supervisor exits, and returns the supervisor's exit status.
+-- Reports failed cleanup attempts until the supervisor exits, and returns the supervisor's exit
+-- status.
 local function wait_for_supervisor(command)
   local offset = 0
   while true do
@@ -196,9 +206,9 @@ local function record_result(command, status)
   command.has_failed = status ~= 0 or command.killed_handle ~= nil
 end
 
--- Waits until a finished command is no longer needed, which is normally when its lease is released. However,
--- enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
--- command, so one successful command is kept until the outermost lease is released.
+-- Waits until a finished command is no longer needed, which is normally when its lease is released.
+-- However, enclosing leases remain bound to the cleanup proof. The guardian retains that proof only
+-- as part of a command, so one successful command is kept until the outermost lease is released.
 local function wait_for_release(lease, command)
   local outermost = lease
   while outermost.outer do
@@ -212,9 +222,9 @@ local function wait_for_release(lease, command)
   end
 end
 
--- Runs as a daemon task that owns the supervisor and starts a replacement if the supervisor is killed. The
--- task lasts until the lease is released, because the guardian needs the command's result if the node crashes
--- before the release.
+-- Runs as a daemon task that owns the supervisor and starts a replacement if the supervisor is
+-- killed. The task lasts until the lease is released, because the guardian needs the command's
+-- result if the node crashes before the release.
 local function supervise(lease, command)
   local started, err = pcall(start_supervisor, lease, command)
   command.start_error = err
@@ -224,7 +234,8 @@ local function supervise(lease, command)
   end
   local status = wait_for_last_supervisor(lease, command)
   record_result(command, status)
-  lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
+  -- The supervisor may have reached its deadline before the holder detected the expiration.
+  lease:finish()
   command.finished:set()
   wait_for_release(lease, command)
 end
@@ -253,9 +264,9 @@ local function renew_with_proof(lease)
   return true
 end
 
--- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
--- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
--- command.
+-- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer
+-- releases them. The binding takes effect through a lease renewal, which also extends the lease to
+-- allow time for the new command.
 local function bind_to_cleanup_proof(lease)
   if lease.outer then
     bind_to_cleanup_proof(lease.outer)
@@ -268,9 +279,9 @@ local function bind_to_cleanup_proof(lease)
   end
 end
 
--- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has run. It
--- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a separate proof,
--- which no command reveals, and has to expire.
+-- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has
+-- run. It can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a
+-- separate proof, which no command reveals, and has to expire.
 local function bind_to_separate_proofs(enclosing_holds)
   for _, hold in ipairs(enclosing_holds) do
     if not hold.lease.has_cleanup_proof then
@@ -279,7 +290,8 @@ local function bind_to_separate_proofs(enclosing_holds)
   end
 end
 
--- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
+-- Adds a command and starts its supervisor. Must be called atomically, and followed by
+-- wait_until_armed().
 function cleanup.add(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
   command.lead_ms = lease.cleanup_ms
@@ -308,15 +320,16 @@ local function add_if_time_allows(lease, command)
   cleanup.add(lease, command)
 end
 
--- A default TTL has a fixed amount of room for cleanup. Any further time is taken from the renewal window, so
--- the work may no longer survive a stall of stall_tolerance_ms.
+-- A default TTL has a fixed amount of room for cleanup. Any further time is taken from the renewal
+-- window, so the work may no longer survive a stall of stall_tolerance_ms.
 local function warn_if_tolerance_is_lost(lease)
   local outage_ms = budget.outage_ms(lease.stall_tolerance_ms)
   if budget.survived_outage_ms(lease, lease.cleanup_ms) >= outage_ms then
     return
   end
   local needed_ttl_ms = budget.find_shortest_ms(function(ttl_ms)
-    -- renew_ms is omitted, because the renewal interval follows from the TTL once the user sets one.
+    -- renew_ms is omitted, because the renewal interval follows from the TTL once the user sets
+    -- one.
     local settings = { ttl_ms = ttl_ms, grace_ms = lease.grace_ms }
     return budget.survived_outage_ms(settings, lease.cleanup_ms) >= outage_ms
   end)
@@ -326,7 +339,8 @@ local function warn_if_tolerance_is_lost(lease)
   })
 end
 
--- The runs of a queue share a lease, so a command that one of them defers runs only after the last run ends.
+-- The runs of a queue share a lease, so a command that one of them defers runs only after the last
+-- run ends.
 local function warn_of_shared_lease(lease)
   local cause =
     "a function of the queue %s calls mk.exec.defer, whose command can run after the next run has started"
@@ -337,9 +351,11 @@ local function warn_of_shared_lease(lease)
   })
 end
 
--- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
+-- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on
+-- failure.
 function cleanup.register(lease, command, level)
-  if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
+  -- Without a deadline, the supervisor would retry a failing command forever.
+  if lease.is_nonexclusive then
     error(
       "cannot defer the command: the singleton has exclusive = false. Use mk.task.defer",
       level + 1
@@ -377,7 +393,8 @@ function cleanup.run_all(lease)
   return succeeded
 end
 
--- Clears the problems of a lease's failed commands, once their work is known to have been done otherwise.
+-- Clears the problems of a lease's failed commands, once their work is known to have been done
+-- otherwise.
 function cleanup.clear_problems(lease)
   for _, command in ipairs(lease.cleanups) do
     clear_failure(command)

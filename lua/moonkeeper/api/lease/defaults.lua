@@ -13,16 +13,17 @@ local budget = require "moonkeeper.api.lease.budget"
 ---@field expiry_grace_ms integer Time for the work to stop after the renewals have failed.
 
 -- Singletons and workers hold their leases permanently, and every node syncs each renewal, so this
--- interval determines the disk writes of an idle cluster. It is 2 s by default. A low tolerance asks
--- for a fast failover, and shortens it.
+-- interval determines the disk writes of an idle cluster. It is 2 s by default. A low tolerance
+-- asks for a fast failover, and shortens it.
 local function singleton_renew_ms(tolerance_ms)
   return math.max(1000, math.min(budget.outage_ms(tolerance_ms) // 5, 2000))
 end
 
 local LOCK_RENEW_MS = 1000
 
--- The times to stop are fractions of budget.BASE_TTL_MS, by default 10 s, of which 8181 ms remain after
--- allowing for clock drift: at most 4090 ms for the grace period, and 1795 ms for a cleanup command.
+-- The times to stop are fractions of budget.BASE_TTL_MS, by default 10 s, of which 8181 ms remain
+-- after allowing for clock drift: at most 4090 ms for the grace period, and 1795 ms for a cleanup
+-- command.
 local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.BASE_TTL_MS) // 2
 
 -- A script registers its cleanup commands after the lease has been granted, so locks and singletons
@@ -37,7 +38,8 @@ local RUN_GRACE_MAX_MS = 7000
 
 local defaults = {}
 
--- The schema rule for the stall_tolerance_ms of one piece of work, with the range of the node's setting.
+-- The schema rule for the stall_tolerance_ms of one piece of work, with the range of the node's
+-- setting.
 defaults.TOLERANCE_RULE = { type = "integer", min = 1000, max = 600000 }
 
 --- Returns an error message if the settings or options of work have an invalid stall_tolerance_ms.
@@ -63,8 +65,9 @@ end
 ---@field tolerance_ms integer? The stall_tolerance_ms of the work. Default: the node's setting.
 ---@field outage_ms integer? Time to survive without a renewal. By default, it follows from the tolerance.
 
---- Returns the terms with the shortest TTL that has room for the needs. A TTL that is too short can seem
---- to survive the outage, because budget.grace_ms() shortens the grace period, so that is checked as well.
+--- Returns the terms with the shortest TTL that has room for the needs. A TTL that is too short can
+--- seem to survive the outage, because budget.grace_ms() shortens the grace period, so that is
+--- checked as well.
 ---@param needs lease.Needs
 ---@return lease.Terms
 function defaults.fit(needs)
@@ -81,7 +84,8 @@ function defaults.fit(needs)
   }
 end
 
--- The result and the argument of the last call of for_lock(). They spare each lock the search in fit().
+-- The result and the argument of the last call of for_lock(). They spare each lock the search in
+-- fit().
 local lock_terms, lock_tolerance_ms
 
 --- Returns the terms for a lock. It has no grace period, so its cleanup commands get that time too.

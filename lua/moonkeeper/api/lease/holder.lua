@@ -1,11 +1,12 @@
 -- Runs a function under a lease. This module is the basis of mk.lock.with and mk.singleton.
 --
--- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
--- caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the work before the
--- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
+-- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive
+-- the caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the
+-- work before the lease expires, and `lease.releaser` runs the cleanup commands and revokes the
+-- lease.
 --
--- The work is killed at lease:deadline_ms(), and its cleanup must end by lease:expiry_ms(). Each renewal
--- moves both.
+-- The work is killed at lease:deadline_ms(), and its cleanup must end by lease:expiry_ms(). Each
+-- renewal moves both.
 local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
@@ -33,7 +34,8 @@ local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descend
 ---@field released mk.Event Set once the releaser has revoked the lease or let it expire.
 
 local SURVIVOR_POLL_MS = 50
--- If the lease is running out, the child tasks of the work leave this time to its deferred functions.
+-- If the lease is running out, the child tasks of the work leave this time to its deferred
+-- functions.
 local DEFERRED_RESERVE_MS = 50
 
 local holder = {}
@@ -51,7 +53,8 @@ function holder.set_before_release(lease, fn)
   lease.before_release = fn
 end
 
--- Has the guard task cancel the work, so that run() returns err. The error of the first call counts.
+-- Has the guard task cancel the work, so that run() returns err. The error of the first call
+-- counts.
 function holder.stop(lease, err)
   lease.stop_error = lease.stop_error or err
   lease.changed:set()
@@ -63,8 +66,8 @@ function holder.cancel(lease)
   lease.work:cancel(lease.stop_error.message)
 end
 
--- Waits until remaining_ms() reaches zero or the lease becomes invalid, and returns true. Returns false if
--- the work has finished first. remaining_ms() is called again whenever the lease changes.
+-- Waits until remaining_ms() reaches zero or the lease becomes invalid, and returns true. Returns
+-- false if the work has finished first. remaining_ms() is called again whenever the lease changes.
 local function wait_while_valid(lease, remaining_ms)
   while not lease.is_work_finished do
     lease.changed:clear()
@@ -89,8 +92,8 @@ local function wait_for_grace(lease)
   if not wait(DEFERRED_RESERVE_MS) then
     return false
   end
-  -- If child tasks have used up the grace period, this call kills them, and returns the extra time that the
-  -- deferred functions of the work need. They get at most another grace period.
+  -- If child tasks have used up the grace period, this call kills them, and returns the extra time
+  -- that the deferred functions of the work need. They get at most another grace period.
   end_ms = end_ms + math.min(core.extend_for_deferred(lease.work), lease.grace_ms)
   return wait(0)
 end
@@ -120,7 +123,8 @@ local function stop_if_expired(lease)
   end
 end
 
--- A task stops waiting for an unkillable process after some time, so a process can survive the work.
+-- A task stops waiting for an unkillable process after some time, so a process can survive the
+-- work.
 -- Returns false if one still exists at the expiry, in which case the lease must not be revoked.
 local function wait_for_survivors(lease)
   while core.process_is_dying_in(lease.scope) and core.now_ms() < lease:expiry_ms() do
@@ -139,8 +143,9 @@ local function wait_for_inner_leases(lease)
   end
 end
 
--- Revokes the lease after its cleanup. After a planned stop or with cleanup commands, the release is
--- complete only once the cluster has answered. After a loss, the cluster is probably out of reach.
+-- Revokes the lease after its cleanup. After a planned stop or with cleanup commands, the release
+-- is complete only once the cluster has answered. After a loss, the cluster is probably out of
+-- reach.
 local function revoke(lease, is_lost)
   local needs_confirmation = lease.stop_error or lease.proof
   if needs_confirmation and not is_lost then
@@ -154,8 +159,8 @@ end
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
-  -- The guard is asked to return instead of being canceled. If the node were paused before a canceled guard
-  -- ran again, that task would be reported as overdue.
+  -- The guard is asked to return instead of being canceled. If the node were paused before a
+  -- canceled guard ran again, that task would be reported as overdue.
   lease.is_work_finished = true
   lease.changed:set()
   stop_if_expired(lease)
@@ -193,12 +198,13 @@ local function work(lease, fn, ...)
   if not has_returned then
     error(results[2], 0)
   end
-  -- A task that returns nil and an error has its children canceled, so these two results are passed on.
+  -- A task that returns nil and an error has its children canceled, so these two results are passed
+  -- on.
   return results[2], results[3]
 end
 
--- Starts the work and the releaser. Must be called inside core.call_atomic(), so that there is never work
--- without a releaser.
+-- Starts the work and the releaser. Must be called inside core.call_atomic(), so that there is
+-- never work without a releaser.
 local function start(lease, fn, ...)
   lease.work = core.spawn_as("lease", work, lease, fn, ...)
   by_task[lease.work] = lease
@@ -216,9 +222,10 @@ local function start(lease, fn, ...)
   lease:update_deadlines()
 end
 
--- Returns the first result of propose(), which attaches `key` to a lease that has no work yet. A proposal
--- that fails, or that a shutdown interrupts, can still be committed and would block the next holder. In
--- those cases, the lease is revoked. Only a conflict proves that the key has not been attached.
+-- Returns the first result of propose(), which attaches `key` to a lease that has no work yet. A
+-- proposal that fails, or that a shutdown interrupts, can still be committed and would block the
+-- next holder. In those cases, the lease is revoked. Only a conflict proves that the key has not
+-- been attached.
 function holder.claim(lease, key, propose)
   lease.key = key
   claiming[lease.id] = lease
@@ -234,8 +241,8 @@ function holder.claim(lease, key, propose)
   return claim
 end
 
--- Returns the error that keeps work from starting under the lease, or nil. A lease that is requested after
--- the app has begun to stop, for example by a shutdown hook, can still be used.
+-- Returns the error that keeps work from starting under the lease, or nil. A lease that is
+-- requested after the app has begun to stop, for example by a shutdown hook, can still be used.
 local function find_start_error(lease)
   if app_stop and lease.granted_ms < app_stop.at_ms then
     return app_stop.err
@@ -246,8 +253,8 @@ local function find_start_error(lease)
   return nil
 end
 
--- Returns the results of holder.run() for finished work, or raises its error. `work_error` is the error of
--- the work's task, if that task has failed.
+-- Returns the results of holder.run() for finished work, or raises its error. `work_error` is the
+-- error of the work's task, if that task has failed.
 local function get_outcome(lease, work_error)
   local results = lease.results
   if not core.failed(lease.work) then
@@ -266,8 +273,8 @@ local function get_outcome(lease, work_error)
   error(work_error, 0)
 end
 
--- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
--- Propagates errors raised by fn and uncaught errors of the tasks that it started.
+-- Returns the results of fn(...), or nil and an error if the lease was lost or the work was
+-- stopped. Propagates errors raised by fn and uncaught errors of the tasks that it started.
 function holder.run(lease, fn, ...)
   if lease.work then
     error("cannot run a second function under the same lease", 2)
@@ -284,8 +291,8 @@ function holder.run(lease, fn, ...)
   local was_stop_too_late = lease.has_returned_in_time and not core.failed(lease.work)
   lease.has_ended_by_itself = was_stop_too_late or not lease.stop_error
   if not core.failed(lease.work) then
-    -- A lock that fn has returned is renewed only while it has a running owner. The caller takes it over
-    -- before it waits for the cleanup, during which the lock could otherwise expire.
+    -- A lock that fn has returned is renewed only while it has a running owner. The caller takes it
+    -- over before it waits for the cleanup, during which the lock could otherwise expire.
     holds.pass(lease.work, core.current(), fn, table.unpack(results, 2, results.n))
   end
   core.wait_task(lease.releaser)

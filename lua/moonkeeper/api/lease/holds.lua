@@ -2,11 +2,13 @@
 --
 -- Such a lock has no function that delimits its work, so its *hold* lists the tasks that it covers:
 --
---   owner   The task has acquired the lock, has received it, or is a timer that was created under it.
---   heir    A covered task has spawned it, or it calls on_output for such a task. Other daemons are excluded.
+--   owner   The task has acquired the lock, has received it, or is a timer that was created under
+--           it.
+--   heir    A covered task has spawned it, or it calls on_output for such a task. Other daemons are
+--           excluded.
 --
--- The programs of these tasks are bound to the lock's lease, which is renewed while any of the tasks or
--- programs runs. A hold has these states:
+-- The programs of these tasks are bound to the lock's lease, which is renewed while any of the
+-- tasks or programs runs. A hold has these states:
 --
 --   open       It covers its owners and heirs.
 --   closed     It covers only the heirs, and waits for the programs.
@@ -24,8 +26,8 @@ local NONE = {}
 local holds = {}
 
 local open = setmetatable({}, WEAK_KEYS) -- the open holds, by lock
--- For each task, its holds by lock name. An entry stays after the hold has dropped the task from its `roles`,
--- until holds.list() removes it.
+-- For each task, its holds by lock name. An entry stays after the hold has dropped the task from
+-- its `roles`, until holds.list() removes it.
 local by_task = setmetatable({}, WEAK_KEYS)
 local observer = {} -- The node calls its on_spawn() and on_join() for the covered tasks.
 
@@ -40,7 +42,7 @@ local observer = {} -- The node calls its on_spawn() and on_join() for the cover
 local Hold = {}
 Hold.__index = Hold
 
--- ---- tasks ---------------------------------------------------------------------------------------
+-- ---- tasks --------------------------------------------------------------------------------------
 
 --- Returns the holds that cover a task, by default the current one.
 ---@return lease.Hold[]
@@ -94,8 +96,9 @@ function holds.list_enclosing(task)
   return list
 end
 
---- Puts the task of a new timer under the locks of the current task. A timer outlives the block that
---- has created it, so it is an owner: closing the lock affects only a call that is in progress.
+--- Puts the task of a new timer under the locks of the current task. A timer outlives the block
+--- that has created it, so it is an owner: closing the lock affects only a call that is in
+--- progress.
 function holds.add_timer(timer_task)
   for _, hold in ipairs(holds.list()) do
     cover(hold, timer_task, "owner")
@@ -103,8 +106,9 @@ function holds.add_timer(timer_task)
   end
 end
 
---- Notes that the current task is about to wait for a lock. If a timer waits for the lock that covers it,
---- timers no longer keep that lock renewed. After a missed release, the wait would otherwise never end.
+--- Notes that the current task is about to wait for a lock. If a timer waits for the lock that
+--- covers it, timers no longer keep that lock renewed. After a missed release, the wait would
+--- otherwise never end.
 function holds.note_request(name)
   for _, hold in ipairs(holds.list()) do
     if hold.lock.name == name and hold.timer_tasks[core.current()] then
@@ -123,11 +127,11 @@ local function has_running_task(hold)
   return false
 end
 
--- ---- passing a lock to another task --------------------------------------------------------------
+-- ---- passing a lock to another task -------------------------------------------------------------
 
--- Adds the hold of each open lock in a value to `found`, and returns that table. A function contains
--- the variables that it shares with the enclosing code. The keys are the tokens, so that a simulation
--- does not depend on the order of the search.
+-- Adds the hold of each open lock in a value to `found`, and returns that table. A function
+-- contains the variables that it shares with the enclosing code. The keys are the tokens, so that a
+-- simulation does not depend on the order of the search.
 local function search(value, depth, found)
   if open[value] then
     found[value.token] = open[value]
@@ -196,8 +200,9 @@ function holds.receive(message)
   end
 end
 
--- Receives the results of a covered task that the current task has joined, and returns the results of the
--- join. The joining task gets the locks among them, or an error if the first result is a lost lock.
+-- Receives the results of a covered task that the current task has joined, and returns the results
+-- of the join. The joining task gets the locks among them, or an error if the first result is a
+-- lost lock.
 function observer.on_join(task, ...)
   local first_result = ...
   local hold = open[first_result]
@@ -209,7 +214,7 @@ function observer.on_join(task, ...)
   return ...
 end
 
--- ---- programs ------------------------------------------------------------------------------------
+-- ---- programs -----------------------------------------------------------------------------------
 
 local function list_running_programs(hold)
   local ids = {}
@@ -231,7 +236,7 @@ function Hold:add_program(process_id)
   table.insert(self.process_ids, process_id)
 end
 
--- ---- the states ----------------------------------------------------------------------------------
+-- ---- the states ---------------------------------------------------------------------------------
 
 --- Puts the current task under a lock that it has just acquired.
 ---@return lease.Hold
@@ -254,10 +259,12 @@ function Hold:is_done()
   return not has_running_task(self) and not has_running_program(self)
 end
 
---- Returns true if the task that is to release the lock is the current one, or is waiting for it. Once the
---- lock has been sent through a channel, another task may release it, so the result is false.
+--- Returns true if the task that is to release the lock is the current one, or is waiting for it.
+--- Once the lock has been sent through a channel, another task may release it, so the result is
+--- false.
 function Hold:awaits_current_task()
-  local JOINS_ONLY <const> = true -- An owner that has returned may have left the release to a child.
+  -- An owner that has returned may have left the release to a child.
+  local JOINS_ONLY <const> = true
   for task, role in next, self.roles do
     if role == "owner" and not self.timer_tasks[task] and core.is_awaited_by(task, JOINS_ONLY) then
       return not self.was_sent

@@ -1,8 +1,8 @@
 -- The cleanup commands of a tenure, which is one execution of leader-only work.
 --
--- The leader lease is too short to reserve time for the commands. They start when the tenure ends or the
--- lease expires, and the tenure's cleaner (src/script/lead/lead.h) holds up
--- whatever must follow them. `lead` is the holder object that the work has received.
+-- The leader lease is too short to reserve time for the commands. They start when the tenure ends
+-- or the lease expires, and the tenure's cleaner (src/script/lead/lead.h) holds up whatever must
+-- follow them. `lead` is the holder object that the work has received.
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -42,8 +42,8 @@ function Tenure:expiry_ms()
   return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger
 end
 
--- These two methods have nothing to do, because the node itself extends the deadlines of the commands'
--- supervisors whenever it renews the leader lease.
+-- These two methods have nothing to do, because the node itself extends the deadlines of the
+-- commands' supervisors whenever it renews the leader lease.
 function Tenure.cleanup_deadline_ms()
   return nil
 end
@@ -64,8 +64,8 @@ local function clean(tenure, key)
   tenures[key] = nil
   tenure.ended_ms = core.now_ms()
   local commands = core.spawn(cleanup.run_all, tenure)
-  -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer. Once the
-  -- cleaner is abandoned, only the next tenure waits for it.
+  -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer.
+  -- Once the cleaner is abandoned, only the next tenure waits for it.
   commands:join(tenure:limit_ms())
   if not commands:is_done() then
     core.abandon_cleaner(tenure.cleaner)
@@ -74,7 +74,8 @@ local function clean(tenure, key)
   tenure.released:set()
 end
 
--- Adds a command to the current tenure. The first command creates the tenure's record and its cleaner.
+-- Adds a command to the current tenure. The first command creates the tenure's record and its
+-- cleaner.
 local function add(lead, proof, command)
   local tenure = tenures[lead.key]
   if not tenure then
@@ -105,8 +106,8 @@ function leader_tenure.register(lead, command)
   cleanup.wait_until_armed(command)
 end
 
--- Returns `env` with the variables that the tenure's other programs receive automatically. A cleanup command
--- would lack them, because it is started by a daemon task outside the tenure.
+-- Returns `env` with the variables that the tenure's other programs receive automatically. A
+-- cleanup command would lack them, because it is started by a daemon task outside the tenure.
 function leader_tenure.environment(lead, env)
   local merged = {
     MOONKEEPER_TERM = tostring(lead.term),

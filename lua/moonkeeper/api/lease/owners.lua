@@ -1,12 +1,14 @@
--- A lease is renewed for as long as its owner runs. That is the task that has granted it, unless this task is
--- a call of mk.task.map. The map then owns the lease, because a later call may rely on its keys.
+-- A lease is renewed for as long as its owner runs. That is the task that has granted it, unless
+-- this task is a call of mk.task.map. The map then owns the lease, because a later call may rely on
+-- its keys.
 local core = require "moonkeeper.core"
 
 local maps = setmetatable({}, { __mode = "k" }) -- by the task of a map, { task, calls }
 
 local owners = {}
 
---- Declares that the current task is a map. The keys of `calls` are the tasks of its calls in progress.
+--- Declares that the current task is a map. The keys of `calls` are the tasks of its calls in
+--- progress.
 function owners.register_map(calls)
   maps[core.current()] = { task = core.current(), calls = calls }
 end

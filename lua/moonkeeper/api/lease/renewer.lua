@@ -1,17 +1,18 @@
 -- Renews a set of leases with as few log entries as possible.
 --
 -- Renewing early is always safe. When one lease is due, every lease that has waited for half of its
--- interval is therefore renewed by the same command. Each local deadline counts from the time at which that
--- command was sent.
+-- interval is therefore renewed by the same command. Each local deadline counts from the time at
+-- which that command was sent.
 --
--- An *ordinary* proposal completes only when this node applies it. A full or stalled disk can prevent that,
--- so retries are also sent as *remote* proposals, which the leader answers. A *standby*, the lease of a lock
--- or singleton that has not been acquired yet, does not use them, because a node that cannot apply entries
--- would not detect that it can take over.
+-- An *ordinary* proposal completes only when this node applies it. A full or stalled disk can
+-- prevent that, so retries are also sent as *remote* proposals, which the leader answers. A
+-- *standby*, the lease of a lock or singleton that has not been acquired yet, does not use them,
+-- because a node that cannot apply entries would not detect that it can take over.
 --
--- A *bound* lease is released early by a proof: the node's exit proof, or the cleanup proof `lease.proof`
--- once a renewal has carried its hash. Leases of clients are not bound. A *relaxed* lease, such as the lease
--- of a waiter far back in a lock's queue, is renewed after between 1/3 and 2/3 of its TTL.
+-- A *bound* lease is released early by a proof: the node's exit proof, or the cleanup proof
+-- `lease.proof` once a renewal has carried its hash. Leases of clients are not bound. A *relaxed*
+-- lease, such as the lease of a waiter far back in a lock's queue, is renewed after between 1/3 and
+-- 2/3 of its TTL.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
@@ -52,7 +53,8 @@ local can_combine = false -- true once the cluster has COMBINING_KV_VERSION
 local Renewer = {}
 Renewer.__index = Renewer
 
--- Makes a lease due delay_ms after from_ms. From half of that delay on, it joins the renewal of another.
+-- Makes a lease due delay_ms after from_ms. From half of that delay on, it joins the renewal of
+-- another.
 ---@param self Renewer
 local function schedule(self, renewal, from_ms, delay_ms)
   -- An attempt at the end of the lease notices the expiry, and wakes the tasks that wait for it.
@@ -84,7 +86,7 @@ local function has_unsent_proof(lease)
   return lease.proof ~= nil and not lease.has_cleanup_proof
 end
 
--- ---- requests ------------------------------------------------------------------------------------
+-- ---- requests -----------------------------------------------------------------------------------
 
 -- Extends a lease after a successful request, which was sent at sent_ms and has asked for ttl_ms.
 ---@param self Renewer
@@ -101,8 +103,9 @@ local function record_success(self, renewal, method, sent_ms, ttl_ms)
   schedule_next(self, renewal, sent_ms)
 end
 
--- Sends the command for a batch, which is a list of Renewal records, and returns its results. The command
--- gets the longest timeout of any lease, and may wait for a shared disk write only if all are relaxed.
+-- Sends the command for a batch, which is a list of Renewal records, and returns its results. The
+-- command gets the longest timeout of any lease, and may wait for a shared disk write only if all
+-- are relaxed.
 local function propose(method, batch, args)
   local opts = { timeout_ms = 0, batchable = true }
   for _, renewal in ipairs(batch) do
@@ -145,13 +148,14 @@ local function request_combined(self, method, batch)
     ttls_ms[i] = renewal.lease.ttl_ms
   end
   local reply, err = propose(method, batch, { ids = ids, ttls_ms = ttls_ms })
-  -- An operator may have installed a modified kv state machine, which has a high version but takes no lists.
-  -- It rejects the command, and each lease is then renewed alone. Other errors wait for the retry.
+  -- An operator may have installed a modified kv state machine, which has a high version but takes
+  -- no lists. It rejects the command, and each lease is then renewed alone. Other errors wait for
+  -- the retry.
   if not reply and err.code ~= "rejected" then
     return
   end
-  -- This reply can overtake the log (src/node/requests/renewal_notices.h), so the node may still see the keys
-  -- of a missing lease. A renewal of that lease alone reports its end in order.
+  -- This reply can overtake the log (src/node/requests/renewal_notices.h), so the node may still
+  -- see the keys of a missing lease. A renewal of that lease alone reports its end in order.
   if reply and reply.missing then
     for _, position in ipairs(reply.missing) do
       batch[position].goes_alone = true
@@ -193,9 +197,9 @@ local function request(self, method, batch)
   else
     request_combined(self, method, batch)
   end
-  -- A success clears `proposal`, so a lease that still names this task has not been renewed. Its retry counts
-  -- from the time of sending. A proposal that has timed out is thus replaced at once, and one is always
-  -- waiting when an outage ends.
+  -- A success clears `proposal`, so a lease that still names this task has not been renewed. Its
+  -- retry counts from the time of sending. A proposal that has timed out is thus replaced at once,
+  -- and one is always waiting when an outage ends.
   for _, renewal in ipairs(batch) do
     if renewal.proposal == core.current() and not renewal.goes_alone then
       schedule_retry(self, renewal, sent_ms)
@@ -217,10 +221,11 @@ local function send(self, method, renewals)
   end
 end
 
--- ---- the loop ------------------------------------------------------------------------------------
+-- ---- the loop -----------------------------------------------------------------------------------
 
--- Starts the requests for the leases that are due or can join them. Each of those leases is scheduled for a
--- retry in advance, which a success replaces. A lease has at most one ordinary proposal in flight.
+-- Starts the requests for the leases that are due or can join them. Each of those leases is
+-- scheduled for a retry in advance, which a success replaces. A lease has at most one ordinary
+-- proposal in flight.
 ---@param self Renewer
 local function attempt_renewals(self, now_ms)
   local ordinary = {}
@@ -312,7 +317,8 @@ function Renewer:hasten(lease)
   end
 end
 
--- Returns a renewer whose task is started with start_task(fn, ...), which determines its permissions.
+-- Returns a renewer whose task is started with start_task(fn, ...), which determines its
+-- permissions.
 return function(start_task)
   return setmetatable({
     start_task = start_task,

@@ -1,8 +1,8 @@
 -- The default timeout of the requests that work under a key lease sends to the cluster.
 --
--- A stall that the lease survives must not fail the work, so a request waits for the time that is left of
--- the lease. Later renewals do not extend the wait: they succeed even if this node's disk hangs, and the
--- work would then never move.
+-- A stall that the lease survives must not fail the work, so a request waits for the time that is
+-- left of the lease. Later renewals do not extend the wait: they succeed even if this node's disk
+-- hangs, and the work would then never move.
 local by_task = require "moonkeeper.api.lease.by_task"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -13,14 +13,15 @@ local request_timeout = {}
 
 local ttls_ms = setmetatable({}, { __mode = "k" }) -- by task; see set_ttl()
 
---- Makes default_ms() treat the current task and its descendants as if they had a lease with ttl_ms left.
---- This serves tasks that depend on a lease, but do not run under it because its loss must not stop them.
+--- Makes default_ms() treat the current task and its descendants as if they had a lease with ttl_ms
+--- left. This serves tasks that depend on a lease, but do not run under it because its loss must
+--- not stop them.
 function request_timeout.set_ttl(ttl_ms)
   ttls_ms[core.current()] = ttl_ms
 end
 
--- Returns the value of the current task or of its nearest ancestor that has one, or nil. The test for an
--- empty table spares the apps without leases a walk through the ancestors.
+-- Returns the value of the current task or of its nearest ancestor that has one, or nil. The test
+-- for an empty table spares the apps without leases a walk through the ancestors.
 local function lookup(values_by_task)
   return next(values_by_task) and core.lookup_inherited(values_by_task)
 end
@@ -48,7 +49,8 @@ function request_timeout.at_least(ms)
   return ms and math.max(ms, request_timeout.default_ms() or NODE_DEFAULT_MS)
 end
 
---- Returns the options of a request with default_ms(), unless they have a timeout. Does not modify `opts`.
+--- Returns the options of a request with default_ms(), unless they have a timeout. Does not modify
+--- `opts`.
 function request_timeout.apply(opts)
   opts = opts or {}
   -- For a query that waits for a change, the timeout is an ordinary result.

@@ -1,7 +1,8 @@
--- Divides a byte stream into lines and blocks. It serves both mk.net and the mock servers of scenarios.
+-- Divides a byte stream into lines and blocks. It serves both mk.net and the mock servers of
+-- scenarios.
 --
--- Bytes that a call has taken from `chunk` but not returned are kept in `parts`. A call that is canceled
--- therefore loses no data, and a long result is not copied again for each chunk.
+-- Bytes that a call has taken from `chunk` but not returned are kept in `parts`. A call that is
+-- canceled therefore loses no data, and a long result is not copied again for each chunk.
 local core = require "moonkeeper.core"
 
 local NO_OVERLAP <const> = 0
@@ -18,8 +19,8 @@ local CARRIAGE_RETURN = ("\r"):byte()
 local Reader = {}
 Reader.__index = Reader
 
--- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil, an
--- error and whether the peer has properly ended the stream.
+-- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or
+-- nil, an error and whether the peer has properly ended the stream.
 local function new(fetch, max_bytes)
   return setmetatable(
     { fetch = fetch, max_bytes = max_bytes, chunk = "", from = 1, parts = {}, size = 0 },
@@ -57,7 +58,8 @@ local function rewind(self)
   end
 end
 
--- Fetches a chunk, and moves all but the last `overlap` unread bytes of the current one to the parts.
+-- Fetches a chunk, and moves all but the last `overlap` unread bytes of the current one to the
+-- parts.
 -- Returns true, or the results of a failed fetch().
 ---@param self net.Reader
 local function refill(self, overlap, ...)
@@ -111,7 +113,8 @@ function Reader:read_exactly(size, ...)
       return fail(self, err)
     end
   end
-  -- The parts supply self.size bytes, and the chunk the rest: for 10 bytes with 6 in the parts, from..from+3.
+  -- The parts supply self.size bytes, and the chunk the rest: for 10 bytes with 6 in the parts,
+  -- from..from+3.
   return take(self, self.from + size - self.size - 1)
 end
 

@@ -6,8 +6,8 @@
 -- therefore describes the failures, so that each start of the timer continues their report and
 -- their backoff.
 --
--- A request that fails is repeated by the timer's task. If it failed the work instead, the restart would
--- repeat a call that has succeeded.
+-- A request that fails is repeated by the timer's task. If it failed the work instead, the restart
+-- would repeat a call that has succeeded.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -18,7 +18,8 @@ local watch_sharing = require "moonkeeper.api.timer.sharing"
 local RETRY_MS = 1000
 local BACKOFF_MIN_MS = 1000
 local CLOCK_LEASE_MS = 3600000 -- The lease only has to exist, so a long TTL saves renewals.
-local RESTART_MS = 10000 -- time for which a report outlasts a failed timer, whose work has yet to restart
+-- time for which a report outlasts a failed timer, whose work has yet to restart
+local RESTART_MS = 10000
 local _, ERROR_AFTER_MS = core.health.retry_times(1)
 
 ---@class timer.State
@@ -79,8 +80,8 @@ local function decode(value)
   return math.type(state.time_ms) == "integer" and state or nil
 end
 
--- Reports the error for as long as the current task runs. After a failed call, the report must bridge the
--- pause before the restart, unless a call succeeds on another node.
+-- Reports the error for as long as the current task runs. After a failed call, the report must
+-- bridge the pause before the restart, unless a call succeeds on another node.
 local function report(self)
   callback.report(self.fn, self.state.error, core.now_ms() - ERROR_AFTER_MS)
   core.wait_task(self.task)
@@ -125,8 +126,8 @@ local function find_backoff(self)
   return nil
 end
 
---- Records a failed call with the public text of its error. The write is not repeated, because that would
---- delay the restart of the work. The next failure writes again.
+--- Records a failed call with the public text of its error. The write is not repeated, because that
+--- would delay the restart of the work. The next failure writes again.
 function Record:store_failure(text)
   local now_ms = core.cluster_time_ms()
   local state = { time_ms = self.state.time_ms, failed_ms = self.state.failed_ms or now_ms }
@@ -172,8 +173,9 @@ function Record:back_off(max_ms)
   end
 end
 
---- Keeps a restart of the whole cluster from setting cluster time back. An idle cluster saves that time only
---- while something is due to expire (src/node/apply/machine_timers.c), such as this lease.
+--- Keeps a restart of the whole cluster from setting cluster time back. An idle cluster saves that
+--- time only while something is due to expire (src/node/apply/machine_timers.c), such as this
+--- lease.
 function Record:preserve_cluster_time()
   self.clock_lease = repeat_request(self, function()
     return lease.grant(CLOCK_LEASE_MS)

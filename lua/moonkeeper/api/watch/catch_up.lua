@@ -1,4 +1,5 @@
--- The position of a watch in the node's key history. Part of ../watch.lua, which declares watch.State.
+-- The position of a watch in the node's key history. Part of ../watch.lua, which declares
+-- watch.State.
 --
 -- A watch's queue receives the changes from the log index `from` on. A watch is *behind* while its
 -- reader still needs earlier changes, which it fetches from the history in batches.
@@ -48,12 +49,14 @@ function catch_up.stop(watch)
   watch.history_index = nil
 end
 
---- Returns true if some changes are neither in the current batch nor in the queue, which is then empty.
+--- Returns true if some changes are neither in the current batch nor in the queue, which is then
+--- empty.
 function catch_up.has_unfetched_changes(watch)
   return watch.history_index and watch.history_index < watch.from
 end
 
---- Moves to the next change of the batch. Closes the batch at its end, or where the queue takes over.
+--- Moves to the next change of the batch. Closes the batch at its end, or where the queue takes
+--- over.
 function catch_up.advance(watch)
   local index = watch.history.batch:next()
   watch.history.index = index
@@ -75,12 +78,13 @@ function catch_up.open_batch(watch, batch, next_index)
   catch_up.advance(watch)
 end
 
---- Discards a watch's queue. The watch then reads the discarded changes, and the changes of the log entries
---- `first` through `last`, from the history.
+--- Discards a watch's queue. The watch then reads the discarded changes, and the changes of the log
+--- entries `first` through `last`, from the history.
 function catch_up.fall_behind(watch, first, last)
   local queue = watch.queue
   if not watch.history_index then
-    -- The history starts at the oldest discarded change. The reader may have taken a part of its log entry.
+    -- The history starts at the oldest discarded change. The reader may have taken a part of its
+    -- log entry.
     local index = first
     if queue.first <= queue.last then
       index = queue[queue.first].index

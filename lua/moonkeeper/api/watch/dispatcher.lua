@@ -1,16 +1,20 @@
--- Distributes key changes to an app's watches (mk.kv.watch). Each watch has a key prefix, a queue, and a
--- *reader*: the task that takes changes from the queue, and waits for `watch.ready` when there are none.
+-- Distributes key changes to an app's watches (mk.kv.watch). Each watch has a key prefix, a queue,
+-- and a *reader*: the task that takes changes from the queue, and waits for `watch.ready` when
+-- there are none.
 --
--- The entry point is dispatch_batch(). A *batch* is a cursor over changes in log order: next() moves to
--- the next change and returns its log index, and match() returns the watches of its key, or nil.
--- read_part() groups some changes by watch, and dispatch_part() queues them or delivers them directly.
+-- The entry point is dispatch_batch(). A *batch* is a cursor over changes in log order: next()
+-- moves to the next change and returns its log index, and match() returns the watches of its key,
+-- or nil. read_part() groups some changes by watch, and dispatch_part() queues them or delivers
+-- them directly.
 --
 -- All changes of one log entry become readable together. A large entry is dispatched in several
--- *parts*, and its readers are woken after the last one. If a queue is full, or if all queues together
--- use too much memory, a watch *falls behind*: it loses its queue and reads the key history instead.
+-- *parts*, and its readers are woken after the last one. If a queue is full, or if all queues
+-- together use too much memory, a watch *falls behind*: it loses its queue and reads the key
+-- history instead.
 --
--- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic(). The
--- loops call core.reset_budget(), which can yield, so that a large batch does not exceed the CPU budget.
+-- A task can be killed anywhere in this module, so shared state is changed inside
+-- core.call_atomic(). The loops call core.reset_budget(), which can yield, so that a large batch
+-- does not exceed the CPU budget.
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
@@ -52,7 +56,7 @@ function dispatcher.remove_watch(watch)
   end
 end
 
--- ---- queuing -------------------------------------------------------------------------------------
+-- ---- queuing ------------------------------------------------------------------------------------
 
 -- Returns the first index that a watch's queue accepts. Unless the script has given a start index
 -- (`has_start`), the watch also ignores the entries that the node replays after a restart.
@@ -107,8 +111,8 @@ local function enqueue(watch, change)
   end
 end
 
--- Queues the changes of one part. `is_held` is true if offer_changes() has returned "held". No later change
--- is offered until the reader is idle again, because it would overtake these.
+-- Queues the changes of one part. `is_held` is true if offer_changes() has returned "held". No
+-- later change is offered until the reader is idle again, because it would overtake these.
 local function enqueue_all(watch, changes, is_held)
   watch.idle_from = false
   for i = 1, #changes do
@@ -123,16 +127,17 @@ local function enqueue_all(watch, changes, is_held)
   end
 end
 
--- bundled:etcd can send changes without switching to the reader's task. While the reader has nothing
--- to read, an entry with only one part is first offered to watch.deliver(watch, changes). That
--- function must not yield. It returns one of these outcomes:
+-- bundled:etcd can send changes without switching to the reader's task. While the reader has
+-- nothing to read, an entry with only one part is first offered to watch.deliver(watch, changes).
+-- That function must not yield. It returns one of these outcomes:
 --   "sent"  The changes are not queued.
 --   "held"  The changes are queued, but the reader is not woken. The script must later call
 --           Watch:skip_held() or Watch:wake().
 --   nil     The changes are queued, and the reader is woken.
 --
--- `watch.idle_from` is the first index that may be offered, or false if nothing may. `users_generation`
--- counts changes to the users, and `watch.generation` is its value at the last permission check, if any.
+-- `watch.idle_from` is the first index that may be offered, or false if nothing may.
+-- `users_generation` counts changes to the users, and `watch.generation` is its value at the last
+-- permission check, if any.
 local function offer_changes(watch, changes, users_generation)
   local idle_from = watch.idle_from
   if not idle_from or changes[1].index < idle_from then
@@ -145,7 +150,7 @@ local function offer_changes(watch, changes, users_generation)
   return watch.deliver(watch, changes)
 end
 
--- ---- parts ---------------------------------------------------------------------------------------
+-- ---- parts --------------------------------------------------------------------------------------
 
 ---@class watch.Part
 ---@field [integer] watch.State The watches that the part concerns.
@@ -173,7 +178,8 @@ local function add_to_part(part, change, watches)
   end
 end
 
--- Returns the next part of the entry at `index`, and the index of the change that follows it in the batch.
+-- Returns the next part of the entry at `index`, and the index of the change that follows it in the
+-- batch.
 local function read_part(batch, index)
   local part = {}
   local count = 0
@@ -234,7 +240,8 @@ function dispatcher.dispatch_batch(batch)
       partial_index = index
       dispatch_part(part, index, to_wake)
     else
-      -- After earlier parts, `partial_index` keeps the entry unreadable until this last one is queued.
+      -- After earlier parts, `partial_index` keeps the entry unreadable until this last one is
+      -- queued.
       dispatch_part(part, index, to_wake)
       partial_index = nil
       wake_readers(to_wake)

@@ -1,13 +1,14 @@
--- Derives history records by comparing successive "list" query results from the mk.apps state machine. A
--- state that begins and ends between two queries, such as a rollback that is undone immediately, is not
--- recorded.
+-- Derives history records by comparing successive "list" query results from the mk.apps state
+-- machine. A state that begins and ends between two queries, such as a rollback that is undone
+-- immediately, is not recorded.
 --
 -- machines/apps.sm.lua describes the records of apps and versions.
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"
 
--- Records an event of the app `name`. All nodes observe the same deployments, so the record's ID is derived
--- from the log index at which `version` was deployed (`id`) or last restored after a removal (`restored`).
+-- Records an event of the app `name`. All nodes observe the same deployments, so the record's ID is
+-- derived from the log index at which `version` was deployed (`id`) or last restored after a
+-- removal (`restored`).
 local function record(name, kind, version, message, fields)
   fields = fields or {}
   fields.source = "deployment"
@@ -68,8 +69,8 @@ local function is_restored(old, new)
   return not old.current and new.current and new.current.restored
 end
 
--- Compares two states of an app. Each has the accepted version in `current`, and the one on trial in
--- `candidate`.
+-- Compares two states of an app. Each has the accepted version in `current`, and the one on trial
+-- in `candidate`.
 local function record_changes(name, old, new)
   if id_of(old.candidate) ~= id_of(new.candidate) then
     if old.candidate then

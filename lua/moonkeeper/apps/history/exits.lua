@@ -1,14 +1,15 @@
--- Records how the previous process of this node ended, unless it was shut down. Three such exits within an
--- hour are a warning.
+-- Records how the previous process of this node ended, unless it was shut down. Three such exits
+-- within an hour are a warning.
 --
--- A guardian that has survived the process knows the reason. Otherwise, the evidence is a file that exists
--- from the start until a graceful shutdown, and contains the host's boot ID.
+-- A guardian that has survived the process knows the reason. Otherwise, the evidence is a file that
+-- exists from the start until a graceful shutdown, and contains the host's boot ID.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local store = require "moonkeeper.apps.history.store"
 
 local FILE = ".mk-running"
--- The times of the latest exits. The journal cannot provide them, because it merges repeated events.
+-- The times of the latest exits. The journal cannot provide them, because it merges repeated
+-- events.
 local TIMES_FILE = ".mk-exits"
 local REPEATED_EXITS = 3
 local WINDOW_MS = 60 * 60 * 1000
@@ -90,8 +91,8 @@ function exits.record_previous(started_ms)
     record.time_ms = record.time_ms or started_ms - 1
     store.record(record)
   end
-  -- The calls above yield, so mark_shutdown() may have run already, and the file must not return then. A
-  -- failed write is ignored: saving the journal then fails too, and store.lua reports that.
+  -- The calls above yield, so mark_shutdown() may have run already, and the file must not return
+  -- then. A failed write is ignored: saving the journal then fails too, and store.lua reports that.
   if not is_stopping then
     core.fs.write(FILE, process.boot_id)
   end

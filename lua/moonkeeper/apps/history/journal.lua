@@ -1,8 +1,8 @@
 -- A bounded set of history records. Adding records is commutative and idempotent,
 -- so journals can be merged without coordination. Stored records are never modified.
 --
--- A stream consists of the records with the same source, app and user. A full journal discards records of its
--- largest stream. README.md describes the fields of a record.
+-- A stream consists of the records with the same source, app and user. A full journal discards
+-- records of its largest stream. README.md describes the fields of a record.
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.
@@ -43,8 +43,9 @@ function Journal.is_before(a, b)
   return (a.node or "") < (b.node or "")
 end
 
--- If two records have the same ID, an observed event takes precedence over an inferred one, and then the
--- record with the higher repetition count. Ties are resolved in favor of the earlier record.
+-- If two records have the same ID, an observed event takes precedence over an inferred one, and
+-- then the record with the higher repetition count. Ties are resolved in favor of the earlier
+-- record.
 local function supersedes(new, old)
   if new.is_inferred ~= old.is_inferred then
     return not new.is_inferred
@@ -111,8 +112,8 @@ local function is_larger(a, b)
   return a.name < b.name
 end
 
--- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt, because the
--- timeline needs consecutive terms.
+-- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt,
+-- because the timeline needs consecutive terms.
 local function find_noisy_subject(stream)
   local source = stream.entries[1].record.source -- All records of a stream have the same one.
   if source == "leader" then
@@ -131,8 +132,8 @@ local function find_noisy_subject(stream)
   return noisy
 end
 
--- Discards the oldest record of the largest stream, or of its noisy subject, so that an app, a user or a job
--- cannot displace the events of others.
+-- Discards the oldest record of the largest stream, or of its noisy subject, so that an app, a user
+-- or a job cannot displace the events of others.
 ---@param self history.Journal
 local function evict(self)
   local largest
@@ -171,8 +172,8 @@ local function add(self, record)
   return true
 end
 
---- Adds a record or replaces an older version of it, and then discards records until the journal fits in
---- BYTES_MAX. Returns true if the journal has changed.
+--- Adds a record or replaces an older version of it, and then discards records until the journal
+--- fits in BYTES_MAX. Returns true if the journal has changed.
 function Journal:add(record)
   return core.call_atomic(add, self, record)
 end
@@ -208,8 +209,8 @@ function Journal:list(after)
   return core.call_atomic(list, self, after or 0)
 end
 
---- Searches the records that have the stream and the subject of `new`, and returns the latest one for which
---- matches(new, record) is true, or nil.
+--- Searches the records that have the stream and the subject of `new`, and returns the latest one
+--- for which matches(new, record) is true, or nil.
 function Journal:find_latest(new, matches)
   local stream = self.streams[stream_name(new)]
   local entries = stream and stream.subjects[subject_of(new)] or {}

@@ -1,5 +1,5 @@
--- Explains why a lease has run out, from the stalls that the node has measured since its last renewal
--- (src/node/health/stalls.h).
+-- Explains why a lease has run out, from the stalls that the node has measured since its last
+-- renewal (src/node/health/stalls.h).
 --
 -- A `record` is an entry of the event history, whose message gets the explanation.
 local core = require "moonkeeper.core"
@@ -8,8 +8,8 @@ local core = require "moonkeeper.core"
 ---@field renewed_ms integer Monotonic time of the last renewal.
 ---@field setting string Name of the work's own setting for its lease.
 
--- A stall can cause the later stalls in this list, so earlier entries are preferred. Any stall except a
--- pause may still be in progress, which is why the texts say "at least".
+-- A stall can cause the later stalls in this list, so earlier entries are preferred. Any stall
+-- except a pause may still be in progress, which is why the texts say "at least".
 local CAUSES = {
   { name = "pause", text = "the node was paused for %.1f s" },
   { name = "network", text = "a majority was unreachable for at least %.1f s" },
@@ -25,8 +25,8 @@ local UNKNOWN = "its lease was revoked or could not be renewed in time"
 
 local lapse = {}
 
--- Returns the durations of the stalls that have lasted beyond a monotonic time, by cause. `measured` is the
--- reply to the request "stalls", which has the latest stall of each cause.
+-- Returns the durations of the stalls that have lasted beyond a monotonic time, by cause.
+-- `measured` is the reply to the request "stalls", which has the latest stall of each cause.
 local function select_stalls(measured, since_ms)
   local durations_ms = {}
   for name, stall in pairs(measured.latest) do
@@ -81,7 +81,8 @@ function lapse.explain_leader(record, expired_ms)
   local durations_ms = {}
   if measured then
     local recent = select_stalls(measured, expired_ms - measured.leader_lease_ms)
-    -- This lease needs only replies to heartbeats, so its end is itself a measurement of the network.
+    -- This lease needs only replies to heartbeats, so its end is itself a measurement of the
+    -- network.
     durations_ms = { pause = recent.pause, network = measured.leader_lease_ms }
   end
   add_cause(record, durations_ms, "election_ms")

@@ -1,12 +1,12 @@
--- Creates the history records of operators' actions, from the changes of the control records and from the
--- requests that this node audits. README.md describes the fields of a history record.
+-- Creates the history records of operators' actions, from the changes of the control records and
+-- from the requests that this node audits. README.md describes the fields of a history record.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"
 
 local operators = {}
 
--- ---- control records ------------------------------------------------------------------------------
+-- ---- control records ----------------------------------------------------------------------------
 
 local active_versions = {} -- versions of the control records that are in effect, by name
 
@@ -51,8 +51,8 @@ function operators.on_control(name, value, version)
       { name = name, field = omitted }
     )
   end
-  -- A record that names its action or its user describes an operator's command. A deletion names neither,
-  -- and is worth recording only if the record was in effect, that is, if it had a `state`.
+  -- A record that names its action or its user describes an operator's command. A deletion names
+  -- neither, and is worth recording only if the record was in effect, that is, if it had a `state`.
   local previous_version = active_versions[name]
   active_versions[name] = control.state and version or nil
   if control.action or control.user then
@@ -62,7 +62,7 @@ function operators.on_control(name, value, version)
   end
 end
 
--- ---- audited requests -----------------------------------------------------------------------------
+-- ---- audited requests ---------------------------------------------------------------------------
 
 local PAGED_METHODS =
   { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
@@ -71,16 +71,16 @@ local PAGE_MS = 2000 -- An identical request within this time counts as the next
 local request_count = 0 -- number of audited requests
 local last_request = {} -- { message, at_ms }
 
--- A command for many tasks sends the same request for each page. Only the first is recorded here, but the
--- server log lists all of them.
+-- A command for many tasks sends the same request for each page. Only the first is recorded here,
+-- but the server log lists all of them.
 local function is_next_page(ev, message, previous)
   return PAGED_METHODS[ev.method]
     and message == previous.message
     and core.now_ms() - previous.at_ms < PAGE_MS
 end
 
--- Returns the kind and the message of the record for an audited request. Its `action` describes the request
--- in words. That field and `subject` are empty strings if the request has none.
+-- Returns the kind and the message of the record for an audited request. Its `action` describes the
+-- request in words. That field and `subject` are empty strings if the request has none.
 local function describe_request(ev)
   local message = ("%s requested %s"):format(ev.user, ev.method)
   if ev.subject ~= "" then

@@ -1,5 +1,5 @@
--- Records the start and the resolution of this node's health problems. A resolution waits until the problem
--- has no active successor; see moonkeeper.util.successors.
+-- Records the start and the resolution of this node's health problems. A resolution waits until the
+-- problem has no active successor; see moonkeeper.util.successors.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local store = require "moonkeeper.apps.history.store"
@@ -34,8 +34,9 @@ local function record(ev)
   store.record(fields)
 end
 
--- Records the resolutions that have no active successor. The node is asked for its problems, because it
--- announces some of them only if they last, so that its events would not show every successor.
+-- Records the resolutions that have no active successor. The node is asked for its problems,
+-- because it announces some of them only if they last, so that its events would not show every
+-- successor.
 local function record_resolutions()
   local health = core.request "health"
   if not health then

@@ -1,8 +1,8 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
 --
--- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
--- record of it. README.md describes the fields. The records about leaders get their messages in
--- timeline.lua. store.lua keeps and distributes the records.
+-- An event that several nodes observe gets an ID that all of them derive alike, so that the journal
+-- keeps one record of it. README.md describes the fields. The records about leaders get their
+-- messages in timeline.lua. store.lua keeps and distributes the records.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local exits = require "moonkeeper.apps.history.exits"
@@ -23,17 +23,18 @@ local MEMBER_CHANGES = {
   member_removed = "%s was removed from the cluster",
 }
 
--- ---- leadership ----------------------------------------------------------------------------------
+-- ---- leadership ---------------------------------------------------------------------------------
 
--- The latest term in which each node was elected leader. When a leader is lost, the node's own term may
--- already be higher.
+-- The latest term in which each node was elected leader. When a leader is lost, the node's own term
+-- may already be higher.
 local elected_terms = {}
 
 local first_term -- The first term in which this process has seen a leader.
-local is_stopping -- True during a shutdown. Otherwise nil, so that records omit the field `stopped`.
+-- True during a shutdown. Otherwise nil, so that records omit the field `stopped`.
+local is_stopping
 
--- Records that this process exists, or that it is shutting down. From these records, the timeline can tell
--- whether a lost leader has crashed.
+-- Records that this process exists, or that it is shutting down. From these records, the timeline
+-- can tell whether a lost leader has crashed.
 local function record_process()
   store.replace {
     id = ("first_term/%d/%s"):format(first_term, NODE),
@@ -67,8 +68,8 @@ local function on_leader_elected(ev)
   store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
--- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` comes from the
--- step_down event, so there is one only if this node has stepped down itself.
+-- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` comes
+-- from the step_down event, so there is one only if this node has stepped down itself.
 local function record_loss(ev, leader, cause, reason)
   local term = elected_terms[leader]
   if not term then
@@ -85,7 +86,8 @@ local function record_loss(ev, leader, cause, reason)
     reason = reason,
     message = "",
   }
-  -- If this node has handed over because work or an app has failed, its transfer.Order names that work.
+  -- If this node has handed over because work or an app has failed, its transfer.Order names that
+  -- work.
   local order = transfer.find_order(term)
   if cause == "transfer" and order and order.work then
     record.work = order.work
@@ -139,7 +141,8 @@ local function on_step_down(ev)
   record_loss(ev, NODE, cause, ev.reason)
 end
 
--- A leader timeout is not recorded, because the fault may lie with this node rather than with the leader.
+-- A leader timeout is not recorded, because the fault may lie with this node rather than with the
+-- leader.
 local function on_leader_lost(ev)
   if ev.reason == "exit_proof" then
     record_loss(ev, ev.last_leader_id, "crash")
@@ -158,7 +161,7 @@ local function on_leader_lapse(ev)
   store.record(record)
 end
 
--- ---- members and local apps -----------------------------------------------------------------------
+-- ---- members and local apps ---------------------------------------------------------------------
 
 local function on_member_change(ev)
   store.record {
@@ -203,15 +206,15 @@ local function on_config_change(ev)
   record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
--- ---- submitted records, start and shutdown --------------------------------------------------------
+-- ---- submitted records, start and shutdown ------------------------------------------------------
 
 local is_flush_queued = false
 
 -- Receives the records of api/history/submit.lua, and its own requests { is_flush = true }.
 --
--- A record that arrives during a shutdown may have missed the flush of on_shutdown(), so it needs another.
--- The node waits for this hook. The request goes to the end of the hook's queue, so that one flush covers a
--- burst of records.
+-- A record that arrives during a shutdown may have missed the flush of on_shutdown(), so it needs
+-- another. The node waits for this hook. The request goes to the end of the hook's queue, so that
+-- one flush covers a burst of records.
 local function on_submitted(ev)
   if ev.payload.is_flush then
     is_flush_queued = false
@@ -244,7 +247,8 @@ end
 
 local function on_shutdown()
   is_stopping = true
-  core.spawn_shared(exits.mark_shutdown) -- A stalled disk must not keep the records from being sent.
+  -- A stalled disk must not keep the records from being sent.
+  core.spawn_shared(exits.mark_shutdown)
   if first_term then
     record_process()
   end
@@ -252,7 +256,7 @@ local function on_shutdown()
   store.flush()
 end
 
--- ---- queries -------------------------------------------------------------------------------------
+-- ---- queries ------------------------------------------------------------------------------------
 
 local cached = {} -- the last result of get_timeline()
 
@@ -266,7 +270,8 @@ local function get_timeline()
   return cached
 end
 
--- Implements the RPC method "events". The reply omits the events if the caller already has their version.
+-- Implements the RPC method "events". The reply omits the events if the caller already has their
+-- version.
 local function get_events(params)
   local result = core.call_atomic(get_timeline)
   local known_version = params[2] -- params[1] is the ID of the addressed member.

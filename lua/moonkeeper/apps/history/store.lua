@@ -1,11 +1,12 @@
--- Maintains this node's event journal, saves the journal to a file, and exchanges records with the other
--- members.
+-- Maintains this node's event journal, saves the journal to a file, and exchanges records with the
+-- other members.
 --
--- A node sends its own records to all members at once, and relays other nodes' records after a delay. A
--- member that has joined or restarted receives the whole journal. README.md describes the fields.
+-- A node sends its own records to all members at once, and relays other nodes' records after a
+-- delay. A member that has joined or restarted receives the whole journal. README.md describes the
+-- fields.
 --
--- A recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal` 1 to 3,
--- and the others share a fourth record whose `count` is 7.
+-- A recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal`
+-- 1 to 3, and the others share a fourth record whose `count` is 7.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local host = require "moonkeeper.apps.host"
@@ -16,15 +17,18 @@ local task = require "moonkeeper.api.task"
 local FILE = ".mk-history"
 local FORMAT = 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
-local REPEAT_MS = 15 * 60 * 1000 -- An event that recurs within this interval counts as a repetition.
--- The first occurrences of an event, up to this number, are recorded separately. All later occurrences are
--- merged into a single additional record.
+-- An event that recurs within this interval counts as a repetition.
+local REPEAT_MS = 15 * 60 * 1000
+-- The first occurrences of an event, up to this number, are recorded separately. All later
+-- occurrences are merged into a single additional record.
 local SEPARATE_OCCURRENCES = 3
--- These delays allow changes to be batched and prevent sending and saving from slowing down an election.
+-- These delays allow changes to be batched and prevent sending and saving from slowing down an
+-- election.
 local SEND_DELAY_MS = 50
 local SAVE_DELAY_MS = 1000
--- A record normally reaches all members from its author. If each member relayed it at once, an outage that
--- all n members report would take n^3 calls. After this delay, one call per link relays all those reports.
+-- A record normally reaches all members from its author. If each member relayed it at once, an
+-- outage that all n members report would take n^3 calls. After this delay, one call per link relays
+-- all those reports.
 local RELAY_DELAY_MS = 5000
 local CALL_MS = 2000
 local RETRY_MS = 5000
@@ -48,7 +52,7 @@ local unsaved = task.event() -- wakes save_loop()
 local unshared = task.event() -- wakes share_loop()
 local unrelayed = task.event() -- wakes relay_loop()
 
--- ---- file ----------------------------------------------------------------------------------------
+-- ---- file ---------------------------------------------------------------------------------------
 
 local function load()
   local data, err = core.fs.read(FILE)
@@ -65,7 +69,8 @@ local function load()
   end
 end
 
--- Writes the journal, and returns true on success. A failure is reported, and wakes save_loop() again.
+-- Writes the journal, and returns true on success. A failure is reported, and wakes save_loop()
+-- again.
 local function save()
   unsaved:clear()
   local saved, err = core.fs.write(
@@ -98,11 +103,12 @@ local function save_loop()
   end
 end
 
--- ---- exchange ------------------------------------------------------------------------------------
+-- ---- exchange -----------------------------------------------------------------------------------
 
--- Sends the new records to a member, or all records if the member's process has received none. Records
--- created by other nodes are included, because those nodes may be unable to reach the member. So are the
--- member's own records, which it may have lost in a crash. Returns true on success.
+-- Sends the new records to a member, or all records if the member's process has received none.
+-- Records created by other nodes are included, because those nodes may be unable to reach the
+-- member. So are the member's own records, which it may have lost in a crash. Returns true on
+-- success.
 local function send(id)
   local peer = peers[id]
   local incarnation = peer.incarnation
@@ -123,8 +129,8 @@ local function send(id)
   return true
 end
 
--- Runs as one task per member. A failed call is repeated after RETRY_MS, or sooner if the task is woken,
--- for as long as the node is a member.
+-- Runs as one task per member. A failed call is repeated after RETRY_MS, or sooner if the task is
+-- woken, for as long as the node is a member.
 local function send_loop(id)
   local peer = peers[id]
   loaded:wait()
@@ -139,7 +145,8 @@ local function send_loop(id)
   end
 end
 
--- Wakes the task that sends to a member, and returns the member's history.Peer. Creates both if necessary.
+-- Wakes the task that sends to a member, and returns the member's history.Peer. Creates both if
+-- necessary.
 local function wake_sender(id)
   if not peers[id] then
     peers[id] = { sent = 0, unsent = task.event() }
@@ -149,8 +156,8 @@ local function wake_sender(id)
   return peers[id]
 end
 
--- The member list is read after a delay, because it can still be outdated while a hook handles the event that
--- changed it.
+-- The member list is read after a delay, because it can still be outdated while a hook handles the
+-- event that changed it.
 local function share_loop()
   while unshared:wait() do
     core.sleep(SEND_DELAY_MS)
@@ -176,8 +183,8 @@ local function relay_loop()
   end
 end
 
--- Handles a message of send() from another member. A member that has restarted may have lost unsaved
--- records, so all records are sent to that member again.
+-- Handles a message of send() from another member. A member that has restarted may have lost
+-- unsaved records, so all records are sent to that member again.
 local function receive(message, from)
   if not peers[from] or peers[from].incarnation ~= message.incarnation then
     local peer = core.call_atomic(wake_sender, from)
@@ -197,10 +204,10 @@ local function receive(message, from)
   return true
 end
 
--- ---- recording -----------------------------------------------------------------------------------
+-- ---- recording ----------------------------------------------------------------------------------
 
--- Returns true if `new` is a further occurrence of the event in `old`. Only the records that may be merged
--- have an `ordinal`.
+-- Returns true if `new` is a further occurrence of the event in `old`. Only the records that may be
+-- merged have an `ordinal`.
 local function is_repetition(new, old)
   return old.subject == new.subject
     and old.kind == new.kind
@@ -212,11 +219,13 @@ local function is_repetition(new, old)
     and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
 end
 
--- A node can *infer* an event of a singleton's holder on another node, such as the release after a crash.
--- If the holder has reported that event too, both records normally have the same ID, and the journal prefers
--- the holder's. A merged record, however, keeps the ID of its first occurrence.
+-- A node can *infer* an event of a singleton's holder on another node, such as the release after a
+-- crash.
+-- If the holder has reported that event too, both records normally have the same ID, and the
+-- journal prefers the holder's. A merged record, however, keeps the ID of its first occurrence.
 --
--- Returns true if `old` is such a merged record, and its fencing token shows that it includes the event.
+-- Returns true if `old` is such a merged record, and its fencing token shows that it includes the
+-- event.
 local function covers_inference(inferred, old)
   return old.subject == inferred.subject
     and old.kind == inferred.kind
@@ -225,8 +234,8 @@ local function covers_inference(inferred, old)
     and old.token >= inferred.token
 end
 
--- Numbers a record among the recent occurrences of the same event. After SEPARATE_OCCURRENCES, one more
--- record is created, and each further occurrence replaces it with a higher count.
+-- Numbers a record among the recent occurrences of the same event. After SEPARATE_OCCURRENCES, one
+-- more record is created, and each further occurrence replaces it with a higher count.
 local function count_occurrence(record)
   local old = journal:find_latest(record, is_repetition)
   local ordinal = old and old.ordinal or 0
@@ -242,7 +251,8 @@ local function count_occurrence(record)
   end
 end
 
--- Adds a record of this node, after merging it with its repetitions. Returns true if the journal has changed.
+-- Adds a record of this node, after merging it with its repetitions. Returns true if the journal
+-- has changed.
 local function complete_and_add(record)
   if record.is_inferred and journal:find_latest(record, covers_inference) then
     return false
@@ -255,8 +265,8 @@ local function complete_and_add(record)
   return journal:add(record)
 end
 
---- Records an event that this node has observed, and sends it to all members. Repetitions of a record are
---- merged if it has `can_merge` or no ID.
+--- Records an event that this node has observed, and sends it to all members. Repetitions of a
+--- record are merged if it has `can_merge` or no ID.
 ---@param record table A partial record, which this function completes and retains; see README.md.
 function store.record(record)
   record.node = NODE

@@ -1,21 +1,24 @@
--- Merges the history records from all nodes into one event list. See README.md for the record and event
--- formats.
+-- Merges the history records from all nodes into one event list. See README.md for the record and
+-- event formats.
 --
--- Each election becomes one event, which also says why the previous leader was lost. Reports of the same
--- problem by several nodes become one event as well. Every other record is a separate event.
+-- Each election becomes one event, which also says why the previous leader was lost. Reports of the
+-- same problem by several nodes become one event as well. Every other record is a separate event.
 --
 -- The records about leaders have a `term`, and name a node in `subject`. There are three kinds:
 --
 --   leader_elected   The node has won the term.
---   leader_lost      Its leadership has ended. There is a `reason` only if it has reported that itself.
---   first_term       A process of the node has seen its first leader. `stopped` is set at its shutdown.
+--   leader_lost      Its leadership has ended. There is a `reason` only if it has reported that
+--                    itself.
+--   first_term       A process of the node has seen its first leader. `stopped` is set at its
+--                    shutdown.
 local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.apps.history.journal"
 
 local BYTES_MAX = 250 * 1024 -- The event list must fit in one message between nodes.
 -- The loss of a leader is listed as a separate event if no successor is elected within this time.
 local FAILOVER_MS = 5000
-local SAME_PROBLEM_MS = 30000 -- Time window for merging different nodes' reports of the same problem.
+-- Time window for merging different nodes' reports of the same problem.
+local SAME_PROBLEM_MS = 30000
 
 local CAUSES = {
   crash = "crashed",
@@ -30,7 +33,8 @@ local IS_PLANNED = { transfer = true, shutdown = true }
 
 local timeline = {}
 
--- Returns a copy of a record without the internal fields, and with a list of `nodes` in place of `node`.
+-- Returns a copy of a record without the internal fields, and with a list of `nodes` in place of
+-- `node`.
 local function to_event(record)
   local event = { nodes = core.array { record.node } }
   for name, value in pairs(record) do
@@ -44,11 +48,11 @@ local function to_event(record)
   return event
 end
 
--- ---- leadership ----------------------------------------------------------------------------------
+-- ---- leadership ---------------------------------------------------------------------------------
 
--- Returns an { elected, lost } pair of records for each term, in term order. A `term` below is such a pair.
--- The cause that the leader itself reported takes precedence over an exit proof, because an exit proof is
--- also sent after a shutdown or a disk failure.
+-- Returns an { elected, lost } pair of records for each term, in term order. A `term` below is such
+-- a pair. The cause that the leader itself reported takes precedence over an exit proof, because an
+-- exit proof is also sent after a shutdown or a disk failure.
 local function list_terms(records)
   local terms = {}
   local by_number = {}
@@ -73,8 +77,8 @@ local function list_terms(records)
   return terms
 end
 
--- Returns a list of first_term records for each node. Each process of a node creates one such record, with
--- the first term in which it has seen a leader.
+-- Returns a list of first_term records for each node. Each process of a node creates one such
+-- record, with the first term in which it has seen a leader.
 local function index_processes(records)
   local processes = {}
   for _, record in ipairs(records) do
@@ -86,9 +90,9 @@ local function index_processes(records)
   return processes
 end
 
--- Returns the first_term record for the process that was the leader in a given term, and whether that node
--- has restarted since then. This function compares terms rather than timestamps, because the nodes' clocks
--- can differ.
+-- Returns the first_term record for the process that was the leader in a given term, and whether
+-- that node has restarted since then. This function compares terms rather than timestamps, because
+-- the nodes' clocks can differ.
 local function find_process(elected, processes)
   local leading, has_restarted
   for _, process in ipairs(processes[elected.subject] or {}) do
@@ -108,13 +112,13 @@ local function find_cause(term, processes)
     return term.lost.cause
   end
   local process, has_restarted = find_process(term.elected, processes)
-  -- A leader that is shut down without a successor, or that is elected during its shutdown, steps down too
-  -- late for the step-down to be recorded.
+  -- A leader that is shut down without a successor, or that is elected during its shutdown, steps
+  -- down too late for the step-down to be recorded.
   if process and process.stopped then
     return "transfer"
   end
-  -- A loss that the leader has not reported stems from an exit proof. If the leader has restarted without
-  -- even that, its guardian must have crashed as well.
+  -- A loss that the leader has not reported stems from an exit proof. If the leader has restarted
+  -- without even that, its guardian must have crashed as well.
   if term.lost or has_restarted then
     return "crash"
   end
@@ -168,7 +172,7 @@ local function add_leader_events(records, events)
   end
 end
 
--- ---- other events --------------------------------------------------------------------------------
+-- ---- other events -------------------------------------------------------------------------------
 
 -- Returns true if the record is another node's report of the same occurrence.
 local function is_same_occurrence(event, record)

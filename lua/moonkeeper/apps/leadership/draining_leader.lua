@@ -1,22 +1,26 @@
--- Moves the leadership off a draining node, and lets it return if the leader-only work fails everywhere else.
+-- Moves the leadership off a draining node, and lets it return if the leader-only work fails
+-- everywhere else.
 --
--- Two nodes participate, and each has its section below. The *old leader* is the draining node. It hands over
--- at once, but keeps its drain from completing until the work that was healthy on it has kept running
--- elsewhere. Until the drain is complete, it is a *fallback*: a node to which the leadership can return. The
--- *new leader* looks for fallbacks when work fails, and asks one to lead again after the other voters have
--- been tried.
+-- Two nodes participate, and each has its section below. The *old leader* is the draining node. It
+-- hands over at once, but keeps its drain from completing until the work that was healthy on it has
+-- kept running elsewhere. Until the drain is complete, it is a *fallback*: a node to which the
+-- leadership can return. The *new leader* looks for fallbacks when work fails, and asks one to lead
+-- again after the other voters have been tried.
 --
 -- The states of the old leader are stored in `handover` and `agreement`:
 --
---   idle        Neither is set. If the node is draining and leads, hand_over() enters the next state.
---   observing   `handover` is set. The health problem drain_pending makes `moonkeeper drain` wait while the
---               work is unproven. The node is idle again once the drain is complete or canceled.
---   agreed      `agreement` is set, and any observation continues. The node has agreed to lead again, and
---               no longer hands over. While it leads, the problem drain_failed makes `moonkeeper drain`
---               fail. The next command to drain or undrain the node ends the agreement.
+--   idle        Neither is set. If the node is draining and leads, hand_over() enters the next
+--               state.
+--   observing   `handover` is set. The health problem drain_pending makes `moonkeeper drain` wait
+--               while the work is unproven. The node is idle again once the drain is complete or
+--               canceled.
+--   agreed      `agreement` is set, and any observation continues. The node has agreed to lead
+--               again, and no longer hands over. While it leads, the problem drain_failed makes
+--               `moonkeeper drain` fail. The next command to drain or undrain the node ends the
+--               agreement.
 --
--- Work is identified by the key "APP/NAME". The old leader learns of failures on the new one from their
--- streaks; see sharing.lua.
+-- Work is identified by the key "APP/NAME". The old leader learns of failures on the new one from
+-- their streaks; see sharing.lua.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -27,8 +31,8 @@ local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
--- The text of the problem drain_pending. The new leader parses it to learn which work the old leader awaits,
--- so it is part of the protocol between releases.
+-- The text of the problem drain_pending. The new leader parses it to learn which work the old
+-- leader awaits, so it is part of the protocol between releases.
 local PENDING_CAUSE = "leader-only work %s has yet to keep running on another node"
 local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
 
@@ -46,7 +50,7 @@ local draining_leader = {}
 local handover ---@type draining_leader.Handover?
 local agreement ---@type draining_leader.Agreement?
 
--- ---- on the old leader ---------------------------------------------------------------------------
+-- ---- on the old leader --------------------------------------------------------------------------
 
 -- Returns the key of work that this node has handed over and that has yet to keep running, or nil.
 local function find_unproven_work()
@@ -59,7 +63,8 @@ local function find_unproven_work()
     end
   end
   if core.now_ms() - handover.since_ms < PROOF_MS then
-    return handover.work[1] -- It is too early to trust any of the work, so the first stands for all.
+    -- It is too early to trust any of the work, so the first stands for all.
+    return handover.work[1]
   end
   return nil
 end
@@ -76,8 +81,9 @@ local function report_handover(has_other_leader)
   end
 end
 
--- Sets or clears the problem drain_failed, and ends an agreement that belongs to an earlier drain command.
--- The problem's subject is the version of the drain, by which `moonkeeper drain` recognizes its own failure.
+-- Sets or clears the problem drain_failed, and ends an agreement that belongs to an earlier drain
+-- command. The problem's subject is the version of the drain, by which `moonkeeper drain`
+-- recognizes its own failure.
 local function report_agreement(is_leader)
   local is_current = agreement.version == nodes.drain_version()
   local cause
@@ -121,15 +127,17 @@ function draining_leader.hand_over()
   handover = handover or { work = failing_work.list_running_without_streak() }
   local has_other_leader <const> = false
   report_handover(has_other_leader)
-  -- The rotation lists the voters that were tried after earlier failures, and a transfer to one of those is
-  -- delayed. The successor gets an empty list, so that failing work can try each voter and return promptly.
+  -- The rotation lists the voters that were tried after earlier failures, and a transfer to one of
+  -- those is delayed. The successor gets an empty list, so that failing work can try each voter and
+  -- return promptly.
   if rotation.restart() then
     sharing.send(successor)
   end
   transfer.hand_over { successor = successor, reason = "the node is draining", log_level = "info" }
 end
 
--- Handles the new leader's request to take the leadership back. If the result is true, the transfer follows.
+-- Handles the new leader's request to take the leadership back. If the result is true, the transfer
+-- follows.
 local function agree_to_lead(reason)
   if not nodes.is_fallback() or nodes.is_witness() or core.is_node_stopping() then
     return false
@@ -141,7 +149,7 @@ local function agree_to_lead(reason)
   return true
 end
 
--- ---- on the new leader ---------------------------------------------------------------------------
+-- ---- on the new leader --------------------------------------------------------------------------
 
 -- Returns the key of the work for which a fallback's drain is waiting, or nil.
 local function fetch_awaited_work(id)
@@ -157,7 +165,8 @@ local function fetch_awaited_work(id)
   return nil
 end
 
---- Returns the IDs of the other voters whose drain is not complete, and the set of the work that they await.
+--- Returns the IDs of the other voters whose drain is not complete, and the set of the work that
+--- they await.
 function draining_leader.fetch_fallbacks()
   local fallbacks = {}
   local awaited = {}
@@ -174,7 +183,7 @@ function draining_leader.fetch_fallbacks()
   return fallbacks, awaited
 end
 
--- ---- on every node -------------------------------------------------------------------------------
+-- ---- on every node ------------------------------------------------------------------------------
 
 local function update_gauge()
   local gauge =

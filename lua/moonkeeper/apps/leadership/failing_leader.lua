@@ -1,11 +1,13 @@
 -- Moves the leadership away from a leader on which work fails or an app is down.
 --
 -- A review describes the cluster to rule.lua, and carries out its decision. That takes a request
--- to each voter, so the leader reviews every second only while something fails, and otherwise with a backoff.
+-- to each voter, so the leader reviews every second only while something fails, and otherwise with
+-- a backoff.
 --
--- Below, `deployed` has the records of the deployed apps, and `running` the apps that run on this node, both
--- by name. A fallback is a voter whose drain is not complete, and which takes the leadership back as a last
--- resort. `awaited` is the set of the work ("APP/NAME") that must keep running for those drains to complete.
+-- Below, `deployed` has the records of the deployed apps, and `running` the apps that run on this
+-- node, both by name. A fallback is a voter whose drain is not complete, and which takes the
+-- leadership back as a last resort. `awaited` is the set of the work ("APP/NAME") that must keep
+-- running for those drains to complete.
 local core = require "moonkeeper.core"
 local draining_leader = require "moonkeeper.apps.leadership.draining_leader"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
@@ -23,7 +25,8 @@ local REVIEW_MAX_MS = 30000
 
 local failing_leader = {}
 
-local lacks_app = false -- True if, at the last review, a voter ran this leader's apps and a missing one.
+-- True if, at the last review, a voter ran this leader's apps and a missing one.
+local lacks_app = false
 local review_due_ms = 0 -- The time of the next review while something fails.
 local backoff -- The schedule of the other reviews.
 local situation -- The result of describe_situation() when that backoff began.
@@ -34,7 +37,8 @@ function failing_leader.update_rotation()
   sharing.share()
 end
 
--- Sets `lacks_app`, and `ahead_ms` of each voter: by app, how long it has run there while it was down here.
+-- Sets `lacks_app`, and `ahead_ms` of each voter: by app, how long it has run there while it was
+-- down here.
 local function compare_apps(running, voters)
   local now_ms = core.now_ms()
   missing_apps.update(running, voters, now_ms)
@@ -54,8 +58,8 @@ local function list_failures(deployed, running, awaited)
   for _, failure in ipairs(failures) do
     local version = deployed[failure.app] and deployed[failure.app].current
     if version then
-      -- `id` is the log index of the deployment. `restored` is the index of a rollback that has undone
-      -- the app's removal.
+      -- `id` is the log index of the deployment. `restored` is the index of a rollback that has
+      -- undone the app's removal.
       failure.deployed_index = version.restored or version.id
     end
     failure.delays_drain = awaited[failure.work]
@@ -63,14 +67,15 @@ local function list_failures(deployed, running, awaited)
   return failures
 end
 
--- Asks the voters for their state, and updates the missing apps and the rotation from their replies. Returns
--- a leadership.Cluster, or nil if there is nothing to decide at present.
+-- Asks the voters for their state, and updates the missing apps and the rotation from their
+-- replies. Returns a leadership.Cluster, or nil if there is nothing to decide at present.
 local function survey_cluster()
   local deployed, running = transfer.fetch_apps()
   if not deployed then
     return nil
   end
-  -- The rule compares the apps itself. An app that fails everywhere must not disqualify every voter.
+  -- The rule compares the apps itself. An app that fails everywhere must not disqualify every
+  -- voter.
   local voters = transfer.list_voters(deployed, { failed_app = true })
   local fallbacks, awaited = draining_leader.fetch_fallbacks()
   if not core.is_leader() then -- The requests above have yielded.
@@ -105,8 +110,9 @@ local function prepare_successor(id, reason)
   return true
 end
 
--- Returns true if the transfer may cut the grace periods of other work short, which it does for an app that
--- is down. A local app that is merely absent does not count, because it is probably being added host by host.
+-- Returns true if the transfer may cut the grace periods of other work short, which it does for an
+-- app that is down. A local app that is merely absent does not count, because it is probably being
+-- added host by host.
 local function is_urgent(failure)
   if failure.work then
     return false
@@ -114,8 +120,8 @@ local function is_urgent(failure)
   return failure.deployed_index ~= nil or host.app(failure.app) ~= nil
 end
 
--- Performs a leadership.Move. Returns false if this node has kept the leadership. The move is recorded first,
--- so that the rotation that the other nodes receive includes it.
+-- Performs a leadership.Move. Returns false if this node has kept the leadership. The move is
+-- recorded first, so that the rotation that the other nodes receive includes it.
 local function carry_out(move, now_ms)
   local failure = move.failure
   local cancel_move = rotation.record_move(move, now_ms)
@@ -141,8 +147,8 @@ local function review()
     return
   end
   local has_moved = carry_out(move, cluster.now_ms)
-  -- Work that steps down moves at once to a voter that has not asked to leave. Without this record, a voter
-  -- that does not take over would be chosen again in every review.
+  -- Work that steps down moves at once to a voter that has not asked to leave. Without this record,
+  -- a voter that does not take over would be chosen again in every review.
   if not has_moved and move.successor and move.failure.steps_down then
     rotation.record_unwilling(move.successor)
   end
@@ -157,8 +163,8 @@ local function needs_prompt_review()
   return lacks_app
 end
 
--- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to
--- be needed after this summary changes.
+-- Returns a summary of the term, the app state and the online voters. A leadership transfer is most
+-- likely to be needed after this summary changes.
 local function describe_situation(term)
   local state = host.state()
   local parts = { term, state.reloads, state.deployments, state.failed_apps }

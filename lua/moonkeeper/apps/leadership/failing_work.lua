@@ -29,8 +29,8 @@ local stability = require "moonkeeper.work.stability"
 
 local REPORT_OVERLAP_MS = 1000 -- see adopt()
 local DOWN_MS = 10000
--- A node that does not lead keeps the streaks for this time after it has led or has received them. They thus
--- survive an election, but a much later leadership starts without them.
+-- A node that does not lead keeps the streaks for this time after it has led or has received them.
+-- They thus survive an election, but a much later leadership starts without them.
 local HANDOVER_MS = 15000
 local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try another node, run "
   .. "moonkeeper transfer, which also restarts all other leader-only work. To let this work move "
@@ -58,10 +58,10 @@ local revision = 0 -- see get_revision()
 local reported_ms = 0 -- the last time at which this node reported an error
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
 
--- ---- the state of work ---------------------------------------------------------------------------
+-- ---- the state of work --------------------------------------------------------------------------
 
--- Work that has released the leadership before can do so again after its function has returned. The return
--- is then no proof of a recovery, so the work counts as still running.
+-- Work that has released the leadership before can do so again after its function has returned. The
+-- return is then no proof of a recovery, so the work counts as still running.
 local function discount_return(work, streak)
   if work.done_ms and streak and streak.was_released then
     work.running_ms = work.done_ms
@@ -80,25 +80,27 @@ local function assess_work()
   return by_key
 end
 
--- Returns true if a tenure of the work's current streak has failed on this node. An inherited streak is a
--- new table (see adopt()), to which no tenure refers yet.
+-- Returns true if a tenure of the work's current streak has failed on this node. An inherited
+-- streak is a new table (see adopt()), to which no tenure refers yet.
 local function has_failed_here(key)
   return last_tenures[key] ~= nil and last_tenures[key].streak == streaks[key]
 end
 
--- Returns true if the work has failed here, and that was not the failure with which its streak began.
+-- Returns true if the work has failed here, and that was not the failure with which its streak
+-- began.
 local function has_retry_failed_here(key)
   return has_failed_here(key) and last_tenures[key].failed_ms > streaks[key].since_ms
 end
 
--- Returns true if the work has failed here and has yet to be started again. The streak alone does not show
--- that, because it outlasts planned stops and deployments, after which the work has no `failed_ms`.
+-- Returns true if the work has failed here and has yet to be started again. The streak alone does
+-- not show that, because it outlasts planned stops and deployments, after which the work has no
+-- `failed_ms`.
 local function awaits_retry(key, work)
   return has_failed_here(key) and work.failed_ms and not work.running_ms and not work.has_stopped
 end
 
--- Returns true if a transfer would set the work back. That includes work that has yet to start, because each
--- transfer would delay it again.
+-- Returns true if a transfer would set the work back. That includes work that has yet to start,
+-- because each transfer would delay it again.
 local function loses_by_moving(work)
   if work.is_interruptible or work.done_ms or work.has_stopped then
     return false
@@ -132,7 +134,8 @@ function failing_work.find_healthy(ignored_key)
   return nil
 end
 
---- Returns the sorted keys of the work that a transfer would interrupt, and that runs without a streak.
+--- Returns the sorted keys of the work that a transfer would interrupt, and that runs without a
+--- streak.
 function failing_work.list_running_without_streak()
   local keys = {}
   for key, work in pairs(assess_work()) do
@@ -187,7 +190,7 @@ function failing_work.list_streaks()
   return list
 end
 
--- ---- problems ------------------------------------------------------------------------------------
+-- ---- problems -----------------------------------------------------------------------------------
 
 local function report_stopped(key, streak)
   reported_ms = core.now_ms()
@@ -220,7 +223,7 @@ local function report_on_leader(key, streak, work)
   end
 end
 
--- ---- streaks -------------------------------------------------------------------------------------
+-- ---- streaks ------------------------------------------------------------------------------------
 
 local function end_streak(key)
   streaks[key] = nil
@@ -231,8 +234,8 @@ end
 
 local function begin_streak(key, work, was_futile)
   local since_ms = work.failed_ms
-  -- A tenure this long looked like a recovery while it ran. As it has turned out to be futile, the streak
-  -- counts from its start.
+  -- A tenure this long looked like a recovery while it ran. As it has turned out to be futile, the
+  -- streak counts from its start.
   if was_futile and work.worked_ms >= stability.LONG_MS then
     since_ms = since_ms - work.worked_ms
   end
@@ -247,10 +250,11 @@ local function describe_error(work)
   return message:match "^[^\n]*"
 end
 
--- Returns whether the tenure that has just failed was futile, and how long the next must run to count as a
--- recovery.
+-- Returns whether the tenure that has just failed was futile, and how long the next must run to
+-- count as a recovery.
 local function judge_tenure(key, work)
-  -- Either record has the length of the previous failed tenure. The streak's may come from another node.
+  -- Either record has the length of the previous failed tenure. The streak's may come from another
+  -- node.
   local previous = streaks[key] or last_tenures[key]
   local required_ms = stability.required_ms(work, previous and previous.worked_ms)
   if not required_ms then
@@ -296,7 +300,8 @@ local function has_recovered(work, streak)
   return work.done_ms or running_ms >= streak.stable_ms
 end
 
--- Ends the streak if its work has recovered or no longer exists. Otherwise, reports the work once it is down.
+-- Ends the streak if its work has recovered or no longer exists. Otherwise, reports the work once
+-- it is down.
 local function update_streak(key, streak, work)
   if not work or has_recovered(work, streak) then
     end_streak(key)
@@ -354,7 +359,7 @@ function failing_work.update(status)
   return has_loops or next(streaks) ~= nil
 end
 
--- ---- passing the streaks on ----------------------------------------------------------------------
+-- ---- passing the streaks on ---------------------------------------------------------------------
 
 --- Returns the streaks by key, which the caller must not change.
 ---@return table<string, failing_work.Streak>
@@ -372,9 +377,9 @@ end
 ---@param sent_ms integer The leader's core.now_ms() when it sent them.
 function failing_work.adopt(received, sent_ms)
   local now_ms = core.now_ms()
-  -- `moonkeeper status` asks one node after another, and could miss an error that moves between them. This
-  -- node therefore keeps its report for a moment after the new leader has taken over the streak. A later
-  -- call clears the report, or else update_on_follower() does after HANDOVER_MS.
+  -- `moonkeeper status` asks one node after another, and could miss an error that moves between
+  -- them. This node therefore keeps its report for a moment after the new leader has taken over the
+  -- streak. A later call clears the report, or else update_on_follower() does after HANDOVER_MS.
   for key in pairs(streaks) do
     if not received[key] or now_ms - reported_ms >= REPORT_OVERLAP_MS then
       end_streak(key)

@@ -1,8 +1,10 @@
--- Warns of frequent elections, whatever their cause, and of a transfer that was refused to prevent them.
+-- Warns of frequent elections, whatever their cause, and of a transfer that was refused to prevent
+-- them.
 --
--- Each node counts the leaderships that it has seen end in the last ten minutes. The first of each member
--- does not count, so a rolling restart causes no warning in a cluster of any size. A node that starts asks
--- the others for their history, because leaders that keep crashing would otherwise forget it in turn.
+-- Each node counts the leaderships that it has seen end in the last ten minutes. The first of each
+-- member does not count, so a rolling restart causes no warning in a cluster of any size. A node
+-- that starts asks the others for their history, because leaders that keep crashing would otherwise
+-- forget it in turn.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
@@ -16,7 +18,8 @@ local REFUSAL = "the app %s has asked for elections too often, so its last trans
 
 local frequent_elections = {}
 
-local current = {} -- { leader, term } of the latest leadership, and its latest `refusal` as { app, at_ms }
+-- { leader, term } of the latest leadership, and its latest `refusal` as { app, at_ms }
+local current = {}
 local endings = {} -- { leader, at_ms } for each earlier leadership, oldest first
 
 local function is_recent(event)
@@ -68,8 +71,9 @@ local function fetch_endings()
   end
 end
 
--- Records the end of the previous leadership once a later term has a leader. The first leader that this
--- process sees starts the fetch of the history instead, unless the cluster is in its first term.
+-- Records the end of the previous leadership once a later term has a leader. The first leader that
+-- this process sees starts the fetch of the history instead, unless the cluster is in its first
+-- term.
 local function follow_leader(status)
   if not status.leader_id or status.term == current.term then
     return

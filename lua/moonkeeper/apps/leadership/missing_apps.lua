@@ -1,8 +1,9 @@
--- Measures how long an app has been down on this leader while it has kept running on another voter. A
--- restart does not end the outage: the app must first keep running here for stability.LONG_MS.
+-- Measures how long an app has been down on this leader while it has kept running on another voter.
+-- A restart does not end the outage: the app must first keep running here for stability.LONG_MS.
 --
--- `running` has the apps that run on this node as its keys. A voter is { id, apps }, where `apps` maps each
--- app that runs there to its generation, a number that changes with each restart of the app.
+-- `running` has the apps that run on this node as its keys. A voter is { id, apps }, where `apps`
+-- maps each app that runs there to its generation, a number that changes with each restart of the
+-- app.
 local names = require "moonkeeper.util.names"
 local stability = require "moonkeeper.work.stability"
 
@@ -14,8 +15,9 @@ local missing_apps = {}
 
 local outages = {} ---@type table<string, missing_apps.Outage>
 
--- Returns the new `uptimes` of an outage. An app that fails everywhere can happen to be running whenever a
--- voter is asked. Each restart changes its generation, so the uptime is reset with each generation.
+-- Returns the new `uptimes` of an outage. An app that fails everywhere can happen to be running
+-- whenever a voter is asked. Each restart changes its generation, so the uptime is reset with each
+-- generation.
 local function follow_uptimes(app, previous_uptimes, voters, now_ms)
   local uptimes = {}
   for _, voter in ipairs(voters) do
@@ -60,7 +62,8 @@ function missing_apps.measure(id, now_ms)
   return ahead_ms
 end
 
---- Appends a leadership.Failure for each missing app, unless it has just been restarted and may yet recover.
+--- Appends a leadership.Failure for each missing app, unless it has just been restarted and may yet
+--- recover.
 function missing_apps.add_failures(running, failures)
   for _, app in ipairs(names.sorted_keys(outages)) do
     if not running[app] then

@@ -1,5 +1,5 @@
--- A leader whose wall clock is wrong starts no scheduled runs, so it hands over at once to a voter that has
--- the majority's time.
+-- A leader whose wall clock is wrong starts no scheduled runs, so it hands over at once to a voter
+-- that has the majority's time.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local rotation = require "moonkeeper.apps.leadership.rotation"
@@ -12,7 +12,8 @@ local mistimed_leader = {}
 
 local since_ms -- since when this node has led with a wrong wall clock
 
---- Notes whether this node leads with a wrong clock, and reports that once it has lasted for ERROR_MS.
+--- Notes whether this node leads with a wrong clock, and reports that once it has lasted for
+--- ERROR_MS.
 function mistimed_leader.update(leader_id)
   -- How far this clock is ahead of the majority's, or 0 if it is not known to be wrong.
   local error_ms = core.clock_error_ms(core.wall_ms())
@@ -42,7 +43,8 @@ function mistimed_leader.hand_over()
   local successor = transfer.find_successor()
   -- If all clocks have just been stepped, the voters' new times may have arrived in the meantime.
   if successor and core.clock_error_ms(core.wall_ms()) ~= 0 then
-    -- A script may try to return the leadership to this node. The successor must make such requests back off.
+    -- A script may try to return the leadership to this node. The successor must make such requests
+    -- back off.
     rotation.record_unwilling(core.info().id)
     sharing.send(successor)
     transfer.hand_over {

@@ -1,8 +1,9 @@
 -- Approves or refuses the calls of mk.raft.transfer_leadership, according to rule.lua.
 --
--- The calling app asks the leader's app manager, and then makes the approved transfer itself. If the call
--- comes from another node, the leader has not asked to leave, but is *displaced*. That delays only further
--- calls of this kind, with which two nodes could keep taking the leadership from each other.
+-- The calling app asks the leader's app manager, and then makes the approved transfer itself. If
+-- the call comes from another node, the leader has not asked to leave, but is *displaced*. That
+-- delays only further calls of this kind, with which two nodes could keep taking the leadership
+-- from each other.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
@@ -83,18 +84,19 @@ local function merge_departures(recorded)
   return times
 end
 
--- Returns the reply to a request, and records an approved move in the rotation. `is_own` is true if the
--- request comes from an app on this node.
+-- Returns the reply to a request, and records an approved move in the rotation. `is_own` is true if
+-- the request comes from an app on this node.
 --
--- Nothing yields between the decision and its record, so concurrent requests cannot both be approved
--- after the same wait.
+-- Nothing yields between the decision and its record, so concurrent requests cannot both be
+-- approved after the same wait.
 local function decide(request, candidates, is_own)
   local now_ms = core.cluster_time_ms()
   local recorded = rotation.refresh(now_ms)
   waits.refresh(recorded, request.app, request.version, now_ms)
   local history = recorded
   if not is_own then
-    -- The rule backs off from the voters in `left`. For this request, the displaced ones count as well.
+    -- The rule backs off from the voters in `left`. For this request, the displaced ones count as
+    -- well.
     history = { waits = recorded.waits, left = merge_departures(recorded) }
   end
   local successor, wait_ms = rule.choose_for_request(history, request.app, candidates, now_ms)

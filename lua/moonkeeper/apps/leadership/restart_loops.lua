@@ -1,7 +1,8 @@
 -- Warns of leader-only work that runs for a while after each restart, but keeps failing.
 --
--- To failing_work.lua, such work recovers each time, and the node cannot tell whether it achieves anything.
--- The third failure is a warning, until the work has not failed on this node for ten minutes.
+-- To failing_work.lua, such work recovers each time, and the node cannot tell whether it achieves
+-- anything. The third failure is a warning, until the work has not failed on this node for ten
+-- minutes.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
@@ -44,7 +45,8 @@ function restart_loops.forget(key)
   host.set_problem("restart_loop", key, nil)
 end
 
---- Forgets the work that has become quiet, or has been replaced or removed. Returns true if any remains.
+--- Forgets the work that has become quiet, or has been replaced or removed. Returns true if any
+--- remains.
 ---@param index_work fun(): table Returns the elements of host.leader_work() by key.
 function restart_loops.update(index_work)
   if not next(loops) then

@@ -1,8 +1,9 @@
--- Keeps the rotation: which voters have been tried as the leader, and when the leadership was last moved.
+-- Keeps the rotation: which voters have been tried as the leader, and when the leadership was last
+-- moved.
 --
 -- The rotation exists from a failure or a request for a transfer until there has been neither for
--- waits.FORGET_MS. Only the leader changes it. All times are in cluster time, so they remain valid on the
--- next leader. rule.lua declares the fields.
+-- waits.FORGET_MS. Only the leader changes it. All times are in cluster time, so they remain valid
+-- on the next leader. rule.lua declares the fields.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -67,8 +68,8 @@ function rotation.update(is_failing)
   end
 end
 
---- Forgets which voters have been tried, and returns true. Returns false instead if there is no rotation, or
---- if something fails on this leader.
+--- Forgets which voters have been tried, and returns true. Returns false instead if there is no
+--- rotation, or if something fails on this leader.
 function rotation.restart()
   if not current or current.tried[core.info().id] then
     return false
@@ -77,13 +78,16 @@ function rotation.restart()
   return true
 end
 
---- Records a transfer that is about to begin. Returns a function to call if the successor refuses. The
---- successor counts as tried even then, or a voter that cannot take over would be chosen forever.
+--- Records a transfer that is about to begin. Returns a function to call if the successor refuses.
+--- The successor counts as tried even then, or a voter that cannot take over would be chosen
+--- forever.
 ---@param move leadership.Move
 function rotation.record_move(move, now_ms)
-  local recorded = current -- A message from another leader can replace `current` before the refusal.
+  -- A message from another leader can replace `current` before the refusal.
+  local recorded = current
   local previous_move_ms = recorded.moved_ms
-  local previous_waits = recorded.waits -- waits.count_move() replaces this table, and does not modify it.
+  -- waits.count_move() replaces this table, and does not modify it.
+  local previous_waits = recorded.waits
   if move.resets_rotation then
     recorded.tried = {}
   end
@@ -94,14 +98,15 @@ function rotation.record_move(move, now_ms)
     recorded.tried[move.successor] = now_ms
   end
   recorded.movers[move.failure.app] = now_ms
-  -- An entry in `left` delays a script's request to return the leadership. A leader on which an app is down
-  -- gets one too, because it would hand over again, which would cause endless elections.
+  -- An entry in `left` delays a script's request to return the leadership. A leader on which an app
+  -- is down gets one too, because it would hand over again, which would cause endless elections.
   local is_app_down = not move.failure.work
   if move.failure.steps_down or is_app_down then
     recorded.left[core.info().id] = now_ms
   end
   if move.backs_off then
-    -- All failing work gets to try another node, so a common outage moves the leadership only once per wait.
+    -- All failing work gets to try another node, so a common outage moves the leadership only once
+    -- per wait.
     waits.count_move(recorded, refresh_waits(now_ms, ALL_WORK), now_ms)
   end
   revision = revision + 1

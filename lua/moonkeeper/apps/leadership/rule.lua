@@ -1,17 +1,21 @@
--- Decides whether a failure moves the leadership, and to which voter. The functions have no side effects.
+-- Decides whether a failure moves the leadership, and to which voter. The functions have no side
+-- effects.
 --
--- Normally, a failure moves the leadership only if that interrupts no healthy leader-only work. After one
--- retry in place, the leadership goes to the eligible voter that was tried longest ago. Three exceptions move
--- it regardless of other work:
+-- Normally, a failure moves the leadership only if that interrupts no healthy leader-only work.
+-- After one retry in place, the leadership goes to the eligible voter that was tried longest ago.
+-- Three exceptions move it regardless of other work:
 --
 --   * work that asks for it, with on_error = "step_down" or by releasing the leadership;
---   * an app that has been down on the leader for a minute while it kept running on an eligible voter;
+--   * an app that has been down on the leader for a minute while it kept running on an eligible
+--     voter;
 --   * work that was healthy until a drain moved it, for as long as that drain is not complete.
 --
 -- The time of the move depends on its cause:
 --
---   failing work                  after it has failed for 10 s, and then with the backoff of waits.lua
---   a script's request            at once if a voter has not asked to leave, and otherwise with that backoff
+--   failing work                  after it has failed for 10 s, and then with the backoff of
+--                                 waits.lua
+--   a script's request            at once if a voter has not asked to leave, and otherwise with
+--                                 that backoff
 --   a drain, an app that is down  at once if a voter has not been tried, and otherwise every 30 s
 local waits = require "moonkeeper.apps.leadership.waits"
 
@@ -89,13 +93,15 @@ local function is_eligible(cluster, failure, voter)
   if failure.work then
     return true
   end
-  -- The whole app is down. If a transfer would interrupt healthy work, the app gets longer to recover here.
+  -- The whole app is down. If a transfer would interrupt healthy work, the app gets longer to
+  -- recover here.
   local required_ms = cluster.has_healthy_work and APP_DOWN_MAX_MS or APP_DOWN_MIN_MS
   return (voter.ahead_ms[failure.app] or 0) >= required_ms
 end
 
--- Returns the possible successors in order of preference. A node whose drain is not complete can take back
--- failing work. Such nodes come last, because a drain fails if the leadership returns to the node.
+-- Returns the possible successors in order of preference. A node whose drain is not complete can
+-- take back failing work. Such nodes come last, because a drain fails if the leadership returns to
+-- the node.
 local function list_candidates(cluster, failure)
   local candidates = {}
   for _, voter in ipairs(cluster.voters) do
@@ -127,8 +133,8 @@ local function is_new_version(failure, rotation)
   return failure.deployed_index > rotation.index
 end
 
--- A voter that has not been tried may be healthy, so it gets the leadership at once. After all voters have
--- failed, the cause is probably elsewhere, and frequent elections would not help.
+-- A voter that has not been tried may be healthy, so it gets the leadership at once. After all
+-- voters have failed, the cause is probably elsewhere, and frequent elections would not help.
 local function is_due(cluster, successor, tried)
   if successor and not tried[successor] then
     return true
@@ -136,13 +142,15 @@ local function is_due(cluster, successor, tried)
   return cluster.now_ms - (cluster.rotation.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
 end
 
--- A node whose drain is not complete takes failing work back promptly, even if it no longer awaits that work.
+-- A node whose drain is not complete takes failing work back promptly, even if it no longer awaits
+-- that work.
 local function concerns_drain(cluster, failure, tried)
   local fallback = find_least_recent(cluster.fallbacks, tried)
   return failure.delays_drain or (fallback ~= nil and not tried[fallback])
 end
 
---- Chooses the successor for a move that an app asks for. The result is nil if there is no candidate.
+--- Chooses the successor for a move that an app asks for. The result is nil if there is no
+--- candidate.
 ---@return string? successor
 ---@return integer? wait_ms The time until the move is due, or nil if the backoff does not apply.
 function rule.choose_for_request(rotation, app, candidates, now_ms)

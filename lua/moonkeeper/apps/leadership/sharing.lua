@@ -1,5 +1,6 @@
--- Copies the streaks (failing_work.lua) and the rotation (rotation.lua) from the leader to the other nodes,
--- so that the next leader keeps reporting the errors, and does not move the leadership again too soon.
+-- Copies the streaks (failing_work.lua) and the rotation (rotation.lua) from the leader to the
+-- other nodes, so that the next leader keeps reporting the errors, and does not move the leadership
+-- again too soon.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -14,7 +15,8 @@ local sharing = {}
 local due_ms = 0
 local shared_revision = 0
 
---- Sends the streaks and the rotation to a node. Returns true if its apps define all of the failing work.
+--- Sends the streaks and the rotation to a node. Returns true if its apps define all of the failing
+--- work.
 function sharing.send(id)
   local message = {
     streaks = failing_work.get_streaks(),
@@ -24,8 +26,8 @@ function sharing.send(id)
   return core.cluster_call(id, TOPIC, message, CALL_MS) == true
 end
 
---- While there is a rotation, informs the followers of each change. Also repeats the message regularly, for
---- followers that restart.
+--- While there is a rotation, informs the followers of each change. Also repeats the message
+--- regularly, for followers that restart.
 function sharing.share()
   -- Both revisions only grow, so their sum changes whenever either does.
   local revision = failing_work.get_revision() + rotation.get_revision()

@@ -24,8 +24,8 @@ local transfer = {}
 
 local latest -- { term, order } of the last transfer, unless it has failed
 
--- Returns the generation of each app that a status reply lists as running, and the number of these apps.
--- Removed apps that are still stopping are ignored.
+-- Returns the generation of each app that a status reply lists as running, and the number of these
+-- apps. Removed apps that are still stopping are ignored.
 local function index_running_apps(status, deployed)
   local apps = {}
   local count = 0
@@ -53,8 +53,8 @@ local function fetch_settled_deployments()
   return apps
 end
 
---- Returns the deployed apps and the apps that run on this node, both by name. Returns nil if they are
---- unknown or if a rollout is in progress, during which the nodes are expected to differ.
+--- Returns the deployed apps and the apps that run on this node, both by name. Returns nil if they
+--- are unknown or if a rollout is in progress, during which the nodes are expected to differ.
 function transfer.fetch_apps()
   local deployed = fetch_settled_deployments()
   local own = core.request "status"
@@ -84,8 +84,8 @@ local function is_healthy_follower(status, tolerance)
   return tolerance.wrong_clock or core.clock_error_ms(status.wall_ms) == 0
 end
 
---- Returns the other healthy voters as { id, apps, count }, starting with the voter that runs the most apps.
---- `apps` has the generation of each running app. A witness is never listed.
+--- Returns the other healthy voters as { id, apps, count }, starting with the voter that runs the
+--- most apps. `apps` has the generation of each running app. A witness is never listed.
 ---@param tolerance transfer.Tolerance
 function transfer.list_voters(deployed, tolerance)
   local voters = {}
@@ -102,7 +102,8 @@ function transfer.list_voters(deployed, tolerance)
   return voters
 end
 
---- Returns the ID of a healthy voter that runs all apps that have leader-only work on this node, or nil.
+--- Returns the ID of a healthy voter that runs all apps that have leader-only work on this node, or
+--- nil.
 function transfer.find_successor()
   local deployed, running = transfer.fetch_apps()
   if not deployed then
@@ -131,7 +132,8 @@ local function request_transfer(order)
   return core.request("transfer", order.successor, DEFAULT_TIMEOUT, order.is_urgent or false)
 end
 
---- Gives up the leadership, if this node still has it, and waits for the outcome. Returns false on failure.
+--- Gives up the leadership, if this node still has it, and waits for the outcome. Returns false on
+--- failure.
 ---@param order transfer.Order
 function transfer.hand_over(order)
   if not core.is_leader() then
@@ -142,7 +144,8 @@ function transfer.hand_over(order)
     "transferring leadership",
     { to = order.successor, reason = order.reason }
   )
-  -- The order is stored first, because the event history looks for it as soon as this node steps down.
+  -- The order is stored first, because the event history looks for it as soon as this node steps
+  -- down.
   latest = { term = core.status().term, order = order }
   local _, err = request_transfer(order)
   if err then

@@ -1,7 +1,9 @@
--- The backoff between moves of the leadership: 10 s, then three times as long for each move, up to an hour.
+-- The backoff between moves of the leadership: 10 s, then three times as long for each move, up to
+-- an hour.
 --
--- The key of a wait is "APP/NAME" for failing work, and "APP" for the moves that an app asks for. The waits
--- are stored in a leadership.Rotation, so that they reach the next leader. All times are cluster time.
+-- The key of a wait is "APP/NAME" for failing work, and "APP" for the moves that an app asks for.
+-- The waits are stored in a leadership.Rotation, so that they reach the next leader. All times are
+-- cluster time.
 local FIRST_MS = 10000
 local FACTOR = 3
 local MAX_MS = 3600000
@@ -15,8 +17,8 @@ local NEVER = -math.huge
 
 local waits = { FORGET_MS = 600000 }
 
---- Creates a wait, or keeps it from being forgotten. A new wait does not delay the first move. A newer
---- version of the app returns to the shortest delay, which counts from now.
+--- Creates a wait, or keeps it from being forgotten. A new wait does not delay the first move. A
+--- newer version of the app returns to the shortest delay, which counts from now.
 function waits.refresh(rotation, key, version, now_ms)
   local wait = rotation.waits[key]
   if not wait then
@@ -28,7 +30,8 @@ function waits.refresh(rotation, key, version, now_ms)
   rotation.waits[key] = wait
 end
 
---- Starts the next, longer delay for a set of keys. The caller can undo that by restoring `rotation.waits`.
+--- Starts the next, longer delay for a set of keys. The caller can undo that by restoring
+--- `rotation.waits`.
 function waits.count_move(rotation, keys, now_ms)
   local updated = {}
   for key, wait in pairs(rotation.waits) do

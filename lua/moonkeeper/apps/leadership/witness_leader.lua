@@ -1,5 +1,5 @@
--- A witness that is elected hands the leadership to any other kind of voter at once. No leader-only work runs
--- in the meantime, so even a rollout or a drain of the successor is no reason to wait.
+-- A witness that is elected hands the leadership to any other kind of voter at once. No leader-only
+-- work runs in the meantime, so even a rollout or a drain of the successor is no reason to wait.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local nodes = require "moonkeeper.api.cluster.nodes"

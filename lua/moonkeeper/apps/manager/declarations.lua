@@ -1,13 +1,14 @@
--- Control loop that stores which exclusive work (singletons and leader-only work) the deployed apps have
--- declared on this node. With that, moonkeeper.singleton.succession makes added work wait for removed work.
+-- Control loop that stores which exclusive work (singletons and leader-only work) the deployed apps
+-- have declared on this node. With that, moonkeeper.singleton.succession makes added work wait for
+-- removed work.
 --
 -- The rule: a version stays declared for as long as any of its work may be running on the node.
 --
--- The key-value store has one succession.Record per app and node, with one declaration per version. Each node
--- writes its own records, and any node deletes the records of a former member.
+-- The key-value store has one succession.Record per app and node, with one declaration per version.
+-- Each node writes its own records, and any node deletes the records of a former member.
 --
--- A record is *final* if it needs no further update when old work ends. A *title* names one piece of work,
--- and an `instance` is an apps.Instance.
+-- A record is *final* if it needs no further update when old work ends. A *title* names one piece
+-- of work, and an `instance` is an apps.Instance.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kv = require "moonkeeper.api.kv"
@@ -30,8 +31,8 @@ local function identify_load(instance)
   return ("%s %d %d"):format(instance.loaded_id, app.serial, app.content)
 end
 
--- Returns the exclusive work of the running app by title, or nil if it is unknown. The value is false for
--- work that exists but is not declared, and so does not belong in the record.
+-- Returns the exclusive work of the running app by title, or nil if it is unknown. The value is
+-- false for work that exists but is not declared, and so does not belong in the record.
 local function list_work(instance)
   local load = identify_load(instance)
   local work, err = core.cluster_call(me, succession.LIST_TOPIC .. instance.name, nil, ASK_MS)
@@ -50,7 +51,8 @@ local function list_work(instance)
   return work
 end
 
--- Returns true if the record's node may still run the work. Only that node knows of its leader-only work.
+-- Returns true if the record's node may still run the work. Only that node knows of its leader-only
+-- work.
 local function may_be_running(record, title)
   if record.node == me then
     local name = succession.parse_title(title, succession.LEADER_WORK)
@@ -61,8 +63,9 @@ local function may_be_running(record, title)
   return succession.may_hold(record.node, title)
 end
 
--- Returns true if no work of the declaration is running on the record's node. The work that has its title in
--- `kept`, even with the value false, belongs to the running version too, and does not count.
+-- Returns true if no work of the declaration is running on the record's node. The work that has its
+-- title in `kept`, even with the value false, belongs to the running version too, and does not
+-- count.
 local function has_ended(record, declaration, kept)
   if declaration.has_ended then
     return true
@@ -87,8 +90,9 @@ local function discard_record(record)
   return kv.delete(key, { if_version = record.key_version }) ~= nil
 end
 
--- Returns the declarations that the record should have, and whether the work of all older versions has ended.
--- Returns nil if the record must stay as it is for now. `work` is the result of list_work().
+-- Returns the declarations that the record should have, and whether the work of all older versions
+-- has ended. Returns nil if the record must stay as it is for now. `work` is the result of
+-- list_work().
 local function revise_declarations(record, latest, work)
   local declarations = { latest }
   local is_final = true
@@ -104,8 +108,9 @@ local function revise_declarations(record, latest, work)
         is_final = false
       end
     elseif not is_over then
-      -- Work of the running version is missing from `work`, but still runs, and so must stay declared. This
-      -- happens on a member that is being removed, which cannot call itself to list its singletons.
+      -- Work of the running version is missing from `work`, but still runs, and so must stay
+      -- declared. This happens on a member that is being removed, which cannot call itself to list
+      -- its singletons.
       return nil
     end
   end
@@ -158,7 +163,8 @@ local function describe_situation(instances)
   return core.msgpack.encode { loads, list_members(), refreshes }
 end
 
--- Updates this node's records, and deletes obsolete ones. Returns false if the call must be repeated.
+-- Updates this node's records, and deletes obsolete ones. Returns false if the call must be
+-- repeated.
 local function update_all(instances)
   local records = succession.list_records()
   if not records then
@@ -189,15 +195,16 @@ local function update_all(instances)
   return is_final
 end
 
--- A record can become outdated without a load: a main chunk can declare work late, and an operator can delete
--- the key. Work that is waiting to start therefore asks for a refresh.
+-- A record can become outdated without a load: a main chunk can declare work late, and an operator
+-- can delete the key. Work that is waiting to start therefore asks for a refresh.
 core.handle(succession.REFRESH_TOPIC, function()
   refreshes = refreshes + 1
   host.notify()
   return true
 end)
 
---- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or
+--- nil.
 ---@param instances table<string, table> The apps that this node runs, is going to run, or is still stopping.
 return function(instances)
   local situation = describe_situation(instances)
@@ -208,8 +215,8 @@ return function(instances)
     end
     settled = situation
   end
-  -- The host reports the end of a load before the instance learns of it. No further notification follows, so
-  -- the loop polls during a load.
+  -- The host reports the end of a load before the instance learns of it. No further notification
+  -- follows, so the loop polls during a load.
   for _, instance in pairs(instances) do
     if instance.is_loading then
       return loop.RETRY_MS

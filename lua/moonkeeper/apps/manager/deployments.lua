@@ -1,8 +1,10 @@
--- Control loop that monitors the mk.apps state machine and runs a separate loop for each deployed app.
+-- Control loop that monitors the mk.apps state machine and runs a separate loop for each deployed
+-- app.
 --
--- The list of apps is read again whenever that state machine or the node's witness role has changed. During a
--- rollout, the loop of an app takes the steps of participant.lua. At other times, it makes the node run the
--- accepted version (instance.lua). It ends once the app has been removed and has stopped.
+-- The list of apps is read again whenever that state machine or the node's witness role has
+-- changed. During a rollout, the loop of an app takes the steps of participant.lua. At other times,
+-- it makes the node run the accepted version (instance.lua). It ends once the app has been removed
+-- and has stopped.
 --
 -- A node that finds no leader after its start cannot read the list. It runs only the apps that
 -- lone_start.lua selects, until the list replaces that selection.
@@ -19,18 +21,20 @@ local restarts = require "moonkeeper.apps.manager.restarts"
 
 local CRASHES_FILE = ".mk-app-crashes"
 local CRASHES_MAX = 3
-local CRASH_WINDOW_MS = 1000 -- An exit within this time after the start of the apps counts as a crash.
+-- An exit within this time after the start of the apps counts as a crash.
+local CRASH_WINDOW_MS = 1000
 local CRASH_DELAY_MS = 5000
 local RELOAD_POLL_MS = 20
 local RELOAD_TIMEOUT_SHARE = 0.9 -- The rest of the client's timeout is left for the reply.
--- A restarted node can become the leader before it has read its role, so the role is also kept in a file.
+-- A restarted node can become the leader before it has read its role, so the role is also kept in a
+-- file.
 local WITNESS_FILE = ".mk-witness"
 local WITNESS_STOP_MS = 300000 -- A witness does not know the stop_ms of the services.
 
 local desired = {} -- The result of the "list" query: { current, candidate, rollout } by app name.
 local has_list = false -- True once that query has succeeded.
--- The change counter host.state().deployments at the time of that query. It is 0 until this node has seen a
--- deployment.
+-- The change counter host.state().deployments at the time of that query. It is 0 until this node
+-- has seen a deployment.
 local deployments_seen = 0
 local was_witness -- The result of nodes.is_witness() at the time of that query.
 local instances = {} -- Apps with a running control loop, indexed by name.
@@ -38,9 +42,10 @@ local participants = {} -- Indexed like instances.
 local has_started = false -- True once this process has found an app to start.
 local is_saved_as_witness -- The contents of WITNESS_FILE, or nil until it has been read.
 
--- ---- the loop of an app --------------------------------------------------------------------------
+-- ---- the loop of an app -------------------------------------------------------------------------
 
--- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
+-- Delays the start of deployed apps if the node has repeatedly exited soon after starting those
+-- apps.
 -- The delay keeps the cluster available long enough for a rollback to be committed.
 local function delay_after_crashes()
   local saved_count = core.fs.read(CRASHES_FILE) or ""
@@ -102,7 +107,7 @@ local function spawn_app_loop(name)
   return instance
 end
 
--- ---- reloads -------------------------------------------------------------------------------------
+-- ---- reloads ------------------------------------------------------------------------------------
 
 -- Returns 0 if the app is absent or has failed.
 local function get_generation(instance)
@@ -113,8 +118,8 @@ local function get_generation(instance)
   return app.generation or 0
 end
 
--- Waits until an app has followed the node's reloads `after` + 1 to `reloads`, and returns the outcome.
--- Returns nil if this node does not have to run the app.
+-- Waits until an app has followed the node's reloads `after` + 1 to `reloads`, and returns the
+-- outcome. Returns nil if this node does not have to run the app.
 local function await_reload(name, after, reloads, deadline_ms)
   while desired[name] and instances[name] and host.state().deployed_apps do
     local instance = instances[name]
@@ -134,11 +139,12 @@ local function await_reload(name, after, reloads, deadline_ms)
   end
 end
 
--- Implements the RPC method app_reloads, which returns the node's reload count and, if the request has
--- `after`, the outcomes of the reloads since that count.
+-- Implements the RPC method app_reloads, which returns the node's reload count and, if the request
+-- has `after`, the outcomes of the reloads since that count.
 --
--- The loops follow a reload only after the RPC method "reload" has replied. By then, another client may have
--- started a further reload, so each client passes the reload count that it has read beforehand.
+-- The loops follow a reload only after the RPC method "reload" has replied. By then, another client
+-- may have started a further reload, so each client passes the reload count that it has read
+-- beforehand.
 local function report_reloads(params)
   local request = params[2] -- params[1] is the ID of the addressed member.
   local reloads = host.state().reloads
@@ -163,7 +169,7 @@ local function report_reloads(params)
   return { reloads = reloads, apps = outcomes }
 end
 
--- ---- declared work -------------------------------------------------------------------------------
+-- ---- declared work ------------------------------------------------------------------------------
 
 local function has_version_to_run(name)
   local app = desired[name]
@@ -187,7 +193,7 @@ local function update_declarations()
   return store_declarations(present)
 end
 
--- ---- the witness role ----------------------------------------------------------------------------
+-- ---- the witness role ---------------------------------------------------------------------------
 
 local function list_witnessed_apps()
   return nodes.is_witness() and names.sorted_keys(desired) or {}
@@ -199,11 +205,11 @@ local function restore_role()
   host.set_witness(was_witness)
 end
 
--- Tells the script host whether this node is a witness, and saves that in WITNESS_FILE. Returns false if the
--- role cannot be read.
+-- Tells the script host whether this node is a witness, and saves that in WITNESS_FILE. Returns
+-- false if the role cannot be read.
 --
--- nodes.is_witness() can lag behind the list of apps, and a witness must not load an app even briefly, so the
--- control record is read directly.
+-- nodes.is_witness() can lag behind the list of apps, and a witness must not load an app even
+-- briefly, so the control record is read directly.
 local function update_role()
   local key = controls.key("node", core.info().id .. "/witness")
   local item = core.request("query", "kv", "get", { key = key }, { read = "local" })
@@ -214,7 +220,8 @@ local function update_role()
   local is_witness = record.state ~= nil
   host.set_witness(is_witness)
   if is_witness then
-    -- The node may have run the deployed apps until now, so a shutdown must wait for their systemd units.
+    -- The node may have run the deployed apps until now, so a shutdown must wait for their systemd
+    -- units.
     require("moonkeeper.unstable.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps)
   end
   if is_witness ~= is_saved_as_witness and core.fs.write(WITNESS_FILE, tostring(is_witness)) then
@@ -223,13 +230,15 @@ local function update_role()
   return true
 end
 
--- ---- the main loop -------------------------------------------------------------------------------
+-- ---- the main loop ------------------------------------------------------------------------------
 
--- Reads the list of apps into `desired`. Before the loops see that list, this updates the witness role and
--- the event history, and applies the delay after crashes. The arguments are the values that have prompted
--- the call. Returns nil on success, or else the delay in ms until the next attempt.
+-- Reads the list of apps into `desired`. Before the loops see that list, this updates the witness
+-- role and the event history, and applies the delay after crashes. The arguments are the values
+-- that have prompted the call. Returns nil on success, or else the delay in ms until the next
+-- attempt.
 local function update_desired(deployments, is_witness)
-  -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
+  -- The read is linearizable, so a node never runs a superseded app version while replaying its
+  -- log.
   local apps, err = core.request("query", "mk.apps", "list")
   if err and err.reason == "unknown_machine" then
     apps = {} -- The first deployment installs the state machine.
@@ -260,7 +269,8 @@ local function update_desired(deployments, is_witness)
   return nil
 end
 
--- Starts the missing loops, and keeps the rollout claim of each app whose loop is blocked in a load.
+-- Starts the missing loops, and keeps the rollout claim of each app whose loop is blocked in a
+-- load.
 -- Returns whether any app has yet to be started, and whether any is being rolled out.
 local function supervise_app_loops()
   local is_starting = false
@@ -300,7 +310,8 @@ core.handle(host.INSPECT_PREFIX .. "app_reloads", report_reloads)
 loop.spawn("declared work", update_declarations)
 loop.spawn("apps without a leader", start_alone)
 
---- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or
+--- nil.
 return function()
   if is_saved_as_witness == nil then
     restore_role()
@@ -318,7 +329,8 @@ return function()
     return loop.RETRY_MS
   end
   if deployments > 0 then
-    host.mark_caught_up() -- Each deployed app has now had its chance to start and register its routes.
+    -- Each deployed app has now had its chance to start and register its routes.
+    host.mark_caught_up()
   end
   if has_rollout then
     return loop.RETRY_MS

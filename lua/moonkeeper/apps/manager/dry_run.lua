@@ -1,5 +1,5 @@
--- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports of
--- `moonkeeper lint`, so it can neither change anything nor block the script thread.
+-- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports
+-- of `moonkeeper lint`, so it can neither change anything nor block the script thread.
 --
 -- The check uses this node's secrets (references.lua), and the reply must not reveal them.
 local account = require "moonkeeper.util.account"
@@ -12,7 +12,8 @@ local list_missing_programs = require "moonkeeper.apps.manager.missing_programs"
 local references = require "moonkeeper.deploy.references"
 local work_registry = require "moonkeeper.work.registry"
 
--- The name under which references.lua remembers the secrets of a dry run. No app can have this name.
+-- The name under which references.lua remembers the secrets of a dry run. No app can have this
+-- name.
 local SECRETS_OWNER = "dry run"
 local ERROR_BYTES_MAX = 8000
 local OUTPUT_BYTES_MAX = 16 << 20
@@ -49,12 +50,13 @@ local function run_check(request, bundle)
   })
 end
 
--- Logs the error of an app with secrets, and returns the text to put in the reply. An error can quote a part
--- of a secret, which masking would miss, so that text normally has only the error's location.
+-- Logs the error of an app with secrets, and returns the text to put in the reply. An error can
+-- quote a part of a secret, which masking would miss, so that text normally has only the error's
+-- location.
 local function withhold_error(request, bundle, text)
   core.log("warn", "a dry run has failed", { name = request.app, err = mask(text) })
-  -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
-  -- that the app has secrets, shows whether this is one of them.
+  -- A deployment publishes some errors in the configuration despite the secrets. A second check,
+  -- which knows that the app has secrets, shows whether this is one of them.
   bundle.has_secrets = true
   if text:find "^config: " then
     local published = run_check(request, bundle)
@@ -68,9 +70,10 @@ local function withhold_error(request, bundle, text)
   return location .. ": the error is in the node's log, because it may contain a secret"
 end
 
--- Returns { id, reason, nodes } for each piece of work that apparently cannot run on any node. If `nodes` is
--- empty, no member matches the work's placement. Otherwise, this host lacks the work's account, which is an
--- obstacle only if all of those nodes report the same. Work that a trial would exempt is omitted.
+-- Returns { id, reason, nodes } for each piece of work that apparently cannot run on any node. If
+-- `nodes` is empty, no member matches the work's placement. Otherwise, this host lacks the work's
+-- account, which is an obstacle only if all of those nodes report the same. Work that a trial would
+-- exempt is omitted.
 local function list_obstacles(app, declared)
   local obstacles = core.array {}
   if #declared == 0 then
@@ -96,9 +99,9 @@ local function list_obstacles(app, declared)
   return obstacles
 end
 
--- Returns { reason, remedy, can_share, is_held } for each claim of the new version that another app holds.
--- `is_held` is true if the running version holds it too. A claim is a resource that an app reserves for
--- itself; see work/claims.lua.
+-- Returns { reason, remedy, can_share, is_held } for each claim of the new version that another app
+-- holds. `is_held` is true if the running version holds it too. A claim is a resource that an app
+-- reserves for itself; see work/claims.lua.
 local function list_conflicts(app, declared)
   local conflicts = core.array {}
   local status = declared[1] and core.request "status"
@@ -122,8 +125,8 @@ local function list_conflicts(app, declared)
   return conflicts
 end
 
--- Returns a conflict for each singleton that another app has. Apps may share a singleton on purpose, so
--- `is_held` makes these conflicts mere warnings.
+-- Returns a conflict for each singleton that another app has. Apps may share a singleton on
+-- purpose, so `is_held` makes these conflicts mere warnings.
 local function list_singleton_conflicts(app, names)
   local conflicts = core.array {}
   local status = names[1] and core.request "status"
@@ -141,8 +144,8 @@ local function list_singleton_conflicts(app, names)
   return conflicts
 end
 
--- Returns the programs that are missing on this node. A path that contains a secret must not appear in the
--- reply, so it is not checked.
+-- Returns the programs that are missing on this node. A path that contains a secret must not appear
+-- in the reply, so it is not checked.
 local function check_programs(declared, deadline_ms)
   local public = {}
   for _, program in ipairs(declared) do
@@ -157,7 +160,8 @@ local function check_programs(declared, deadline_ms)
   return list_missing_programs(public, math.max(1, math.min(PROGRAMS_MS, left_ms // 2)))
 end
 
--- Returns the values of one field of the tables that the main chunk has passed to core.declare_work().
+-- Returns the values of one field of the tables that the main chunk has passed to
+-- core.declare_work().
 local function select_declared(declarations, field)
   local selected = {}
   for _, declaration in ipairs(declarations) do
@@ -166,7 +170,8 @@ local function select_declared(declarations, field)
   return selected
 end
 
--- Returns the filters of commit hooks that may leave the node, which excludes those made from a secret.
+-- Returns the filters of commit hooks that may leave the node, which excludes those made from a
+-- secret.
 local function list_filters(declared)
   local filters = core.array {}
   for _, filter in ipairs(declared) do
@@ -208,7 +213,8 @@ local function add_findings(reply, app, found, deadline_ms)
   reply.missing_programs = check_programs(select_declared(found.work, "program"), deadline_ms)
 end
 
--- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
+-- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle,
+-- or nil.
 local function check_bundle(request, reply)
   local deadline_ms = core.now_ms() + request.timeout_ms
   local bundle = assert(core.msgpack.decode(request.bundle))

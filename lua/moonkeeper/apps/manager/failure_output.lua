@@ -1,5 +1,6 @@
--- Saves the output of each worker's latest failure, and returns it to `apps logs` after a restart of the
--- node. Output can contain secrets, so it stays on this node and is not part of the event history.
+-- Saves the output of each worker's latest failure, and returns it to `apps logs` after a restart
+-- of the node. Output can contain secrets, so it stays on this node and is not part of the event
+-- history.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local task = require "moonkeeper.api.task"
@@ -17,7 +18,8 @@ local saved_purges = 0
 local loaded = task.event()
 local unsaved = task.event()
 
--- Reads the file, and returns its lines to the apps' logs. Expired failures are left out of the next save.
+-- Reads the file, and returns its lines to the apps' logs. Expired failures are left out of the
+-- next save.
 local function load()
   local data, err = core.fs.read(FILE)
   if not data then

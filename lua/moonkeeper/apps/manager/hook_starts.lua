@@ -1,10 +1,10 @@
--- Decides where a commit hook of a deployed app starts if it has no position. A node cannot know the hooks of
--- a version that it has not run, so the hook starts at the first of the deployments that the node has missed
--- in a row, but not before the node joined.
+-- Decides where a commit hook of a deployed app starts if it has no position. A node cannot know
+-- the hooks of a version that it has not run, so the hook starts at the first of the deployments
+-- that the node has missed in a row, but not before the node joined.
 --
--- For example, a node runs version 3, is down while versions 4 and 5 are deployed at the log indexes 400 and
--- 500, and then loads version 5. A hook that is new to it starts after 400, because version 4 may have had
--- it.
+-- For example, a node runs version 3, is down while versions 4 and 5 are deployed at the log
+-- indexes 400 and 500, and then loads version 5. A hook that is new to it starts after 400, because
+-- version 4 may have had it.
 --
 -- A `history` is the result of the query "history" of machines/apps.sm.lua.
 local core = require "moonkeeper.core"
@@ -78,8 +78,8 @@ end
 
 --- Forgets an app that is neither stored nor configured. Returns false until that is complete.
 ---
---- If the app has a record, it was deployed and has been purged. The record is deleted after the app's other
---- data, so that a restart repeats an interrupted purge.
+--- If the app has a record, it was deployed and has been purged. The record is deleted after the
+--- app's other data, so that a restart repeats an interrupted purge.
 ---@param next_index integer A log index before which the app was not deployed again.
 function hook_starts.forget(name, next_index)
   local record = state and state.apps[name]
@@ -98,8 +98,9 @@ function hook_starts.forget(name, next_index)
   return true
 end
 
--- Returns true if the app has been purged and deployed again since the record was written. A purge restarts
--- the numbering of the versions, so a number that the record covers then belongs to a later deployment.
+-- Returns true if the app has been purged and deployed again since the record was written. A purge
+-- restarts the numbering of the versions, so a number that the record covers then belongs to a
+-- later deployment.
 local function was_purged(record, history)
   local oldest = history.versions[1]
   local known_version = record.first or record.latest
@@ -107,8 +108,9 @@ local function was_purged(record, history)
   return oldest.version <= known_version and oldest.id > known_id
 end
 
--- Goes back from a version to the last version that this node has run, and returns the log index of the
--- earliest accepted deployment on the way. The `id` of a version is the log index of its deployment.
+-- Goes back from a version to the last version that this node has run, and returns the log index of
+-- the earliest accepted deployment on the way. The `id` of a version is the log index of its
+-- deployment.
 local function find_first_missed(record, history, version)
   local stored = {}
   for _, other in ipairs(history.versions) do
@@ -120,8 +122,8 @@ local function find_first_missed(record, history, version)
       break
     end
     if not stored[number] then
-      -- The state machine has deleted this version, so its index is unknown. If the node has never seen the
-      -- version, the last deployment that it has seen is a safe lower bound.
+      -- The state machine has deleted this version, so its index is unknown. If the node has never
+      -- seen the version, the last deployment that it has seen is a safe lower bound.
       if number > record.latest then
         return record.latest_id
       end
@@ -140,9 +142,9 @@ local function find_first_missed(record, history, version)
   return index
 end
 
---- Returns the log index after which the new hooks of a version start, 0 for the present, or nil if that
---- cannot be determined yet. Also creates the app's record. If the existing record belongs to a purged app of
---- the same name, it first deletes what that app has left on this node.
+--- Returns the log index after which the new hooks of a version start, 0 for the present, or nil if
+--- that cannot be determined yet. Also creates the app's record. If the existing record belongs to
+--- a purged app of the same name, it first deletes what that app has left on this node.
 ---@param version table Version record from the mk.apps state machine.
 function hook_starts.find(name, version)
   if not hook_starts.load() then
@@ -163,7 +165,8 @@ function hook_starts.find(name, version)
     state.apps[name] = nil
   end
   if not state.apps[name] then
-    -- Until mark_run() sets them, `latest` and `latest_id` have values that precede every deployment.
+    -- Until mark_run() sets them, `latest` and `latest_id` have values that precede every
+    -- deployment.
     state.apps[name] =
       { ran = {}, latest = 0, latest_id = 1, first = version.version, first_id = version.id }
     is_changed = true

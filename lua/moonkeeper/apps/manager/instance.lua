@@ -1,8 +1,9 @@
 -- Loads and unloads the versions of one deployed app on this node.
 --
--- Outside a rollout, converge() makes the node run the accepted version, and retries a failed load with a
--- backoff. It loads the same version again after each reload of the node, because the files and variables to
--- which the configuration refers may have changed. During a rollout, participant.lua calls load_candidate().
+-- Outside a rollout, converge() makes the node run the accepted version, and retries a failed load
+-- with a backoff. It loads the same version again after each reload of the node, because the files
+-- and variables to which the configuration refers may have changed. During a rollout,
+-- participant.lua calls load_candidate().
 --
 -- A `version` is a record of machines/apps.sm.lua. For outdated versions, see deploy/outdated.lua.
 --
@@ -10,8 +11,10 @@
 -- replaces. `host` is the C runtime that runs the apps. A load passes through these layers:
 --
 --   load_accepted() or load_candidate()   the former reports the outcome as a health problem
---   load()                                may try a second time, without the outgoing version's state
---   try_load()                            fetches the bundle (source and configuration) and reads its secrets
+--   load()                                may try a second time, without the outgoing version's
+--                                         state
+--   try_load()                            fetches the bundle (source and configuration) and reads
+--                                         its secrets
 --   replace()                             has the host replace the app
 local control_keys = require "moonkeeper.util.control_keys"
 local core = require "moonkeeper.core"
@@ -60,7 +63,8 @@ function Instance:app()
   return nil
 end
 
---- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
+--- Returns true if this process has tried to start the app, or if deployed apps are disabled on
+--- this node.
 function Instance:has_started()
   return self.has_tried or self.loaded_id or not host.state().deployed_apps
 end
@@ -115,7 +119,8 @@ end
 
 -- Returns the argument of host.load(). Raises an error if a reference cannot be resolved.
 local function build_spec(name, version, bundle, is_running)
-  -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
+  -- Once a version is accepted, a job without its secret must not keep the app's other jobs from
+  -- starting.
   -- If they are running already, a failed reload leaves them and the previous values in place.
   local is_trial = version.state == "trial"
   local is_strict = is_trial or is_running
@@ -155,8 +160,8 @@ function Instance:replace(spec)
   return host.load(self.name, spec)
 end
 
--- Returns the outcome of a reload, given the results of Instance:app() before and after it, or nil if it had
--- no effect. `serial` identifies a load, and `content` the source and settings.
+-- Returns the outcome of a reload, given the results of Instance:app() before and after it, or nil
+-- if it had no effect. `serial` identifies a load, and `content` the source and settings.
 local function describe_change(old, new)
   if not old or not new then
     return "started"
@@ -175,7 +180,8 @@ function Instance:is_running(app, version)
   return app ~= nil and app.state ~= "failed" and self.loaded_id == version.id
 end
 
--- Records a successful load. `state` and `old` are the results of host.state() and Instance:app() before it.
+-- Records a successful load. `state` and `old` are the results of host.state() and Instance:app()
+-- before it.
 function Instance:record_load(version, state, old)
   -- Only a load that follows a reload of the node has an outcome for find_reload_outcome().
   if self.loaded_reloads ~= state.reloads then
@@ -245,14 +251,14 @@ local function may_blame_outgoing(role, version, outgoing_id)
   if role == "cause" then
     return true
   end
-  -- An accepted version has passed its trial, but perhaps as the successor of another version, whose mk.saved
-  -- had a different form.
+  -- An accepted version has passed its trial, but perhaps as the successor of another version,
+  -- whose mk.saved had a different form.
   return role == "input" and version.state ~= "trial" and outgoing_id ~= version.id
 end
 
---- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The outgoing
---- version cannot prevent this. If loading fails anyway, the outgoing version keeps running, unless it is
---- being rolled back.
+--- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The
+--- outgoing version cannot prevent this. If loading fails anyway, the outgoing version keeps
+--- running, unless it is being rolled back.
 ---@param version table Version record from the mk.apps state machine.
 ---@return boolean loaded
 ---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
@@ -262,8 +268,8 @@ function Instance:load(version)
   local outgoing_id = self.loaded_id
   -- The ID of a version is the log index of its deployment, so a lower ID means an earlier version.
   local is_rollback = app and outgoing_id and outgoing_id > version.id
-  -- A version that is rolled back after an error must be restarted, and not reconfigured in place. With
-  -- `reload_failed`, the error belongs to a version that never replaced the running one.
+  -- A version that is rolled back after an error must be restarted, and not reconfigured in place.
+  -- With `reload_failed`, the error belongs to a version that never replaced the running one.
   local has_outgoing_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
   local loaded, failure, role = self:try_load(version, { restart = has_outgoing_failed })
   if not failure then
@@ -325,11 +331,13 @@ function Instance:load_accepted(version, state)
     self.last_failure = nil
     self:clear_failure()
   end
-  -- The backoff also advances after a success, because the app may fail again right after its start.
+  -- The backoff also advances after a success, because the app may fail again right after its
+  -- start.
   return self.retry:postpone()
 end
 
---- Performs the next step required to run an accepted version, or to stop the app if version is nil.
+--- Performs the next step required to run an accepted version, or to stop the app if version is
+--- nil.
 ---@return integer? delay_ms Time until the next step is due.
 function Instance:converge(version)
   local state = host.state()
@@ -350,8 +358,8 @@ function Instance:converge(version)
     self.retry_reloads = state.reloads
     self.retry = loop.backoff()
   end
-  -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that error, and
-  -- does not restart the app.
+  -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that
+  -- error, and does not restart the app.
   local is_up_to_date = self:is_running(app, version) and self.loaded_reloads == state.reloads
   if is_up_to_date and not app.reload_failed then
     self:clear_failure()
@@ -363,8 +371,8 @@ function Instance:converge(version)
   return self:load_accepted(version, state)
 end
 
---- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
---- `moonkeeper apps reload`, or nil if the last one is pending.
+--- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in
+--- the terms of `moonkeeper apps reload`, or nil if the last one is pending.
 function Instance:find_reload_outcome(after, reloads)
   if self.loaded_reloads and self.loaded_reloads >= reloads then
     if self.last_effect and self.last_effect.reloads > after then
@@ -377,8 +385,8 @@ function Instance:find_reload_outcome(after, reloads)
   end
 end
 
---- Like load(), but for a version that is in its trial period. A later call to converge() restores the
---- accepted version without delay.
+--- Like load(), but for a version that is in its trial period. A later call to converge() restores
+--- the accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
   self:clear_waiting()

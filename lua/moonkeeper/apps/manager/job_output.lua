@@ -1,5 +1,5 @@
--- Implements the RPC method job_output by asking the app that runs the queue. The node that received the
--- request has authorized its queue and owner.
+-- Implements the RPC method job_output by asking the app that runs the queue. The node that
+-- received the request has authorized its queue and owner.
 --
 -- Also cleans up after purged apps, which the mk.apps state machine no longer knows. Each node
 -- deletes their output files, and the leader removes the kinds (job definitions) of their queues.
@@ -61,8 +61,9 @@ local function is_purged(name)
   return err ~= nil and err.code == "not_found"
 end
 
--- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this node. The
--- marker is the path of a file beside the queue's directory, which contains the name of the app.
+-- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this
+-- node. The marker is the path of a file beside the queue's directory, which contains the name of
+-- the app.
 local function visit_queues(visit)
   for _, file in ipairs(core.fs.list(DIR) or {}) do
     local queue = file:match "^(%x+)%.app$"
@@ -106,9 +107,9 @@ local function query_jobs(name, args)
   return core.request("query", "mk.jobs", name, args, { read = "local" })
 end
 
--- Finds the first page of a queue's kinds that has any left to remove, or else the last page. Returns the
--- page and an empty definition for each of those kinds, which is how the command "define" removes a kind.
--- Returns nil if a read fails or the queue has a new app.
+-- Finds the first page of a queue's kinds that has any left to remove, or else the last page.
+-- Returns the page and an empty definition for each of those kinds, which is how the command
+-- "define" removes a kind. Returns nil if a read fails or the queue has a new app.
 local function find_remaining_kinds(owner)
   local after
   while true do
@@ -129,8 +130,9 @@ local function find_remaining_kinds(owner)
   end
 end
 
--- Removes a page of the kinds of a purged app's queue, and marks the queue as abandoned with the last one.
--- Returns true if the call must be repeated. After an error, the next deployment tries again.
+-- Removes a page of the kinds of a purged app's queue, and marks the queue as abandoned with the
+-- last one. Returns true if the call must be repeated. After an error, the next deployment tries
+-- again.
 ---@param owner { queue: string, app: string }
 local function remove_page_of_kinds(owner)
   -- The version is read first, so that the command fails if an app has taken over since the checks.

@@ -1,7 +1,8 @@
 -- Reads and writes the files of the app manager on which a guarantee depends.
 --
--- Each file has a checksum and a second copy on disk (moonkeeper.work.checked_file). Its data also stays in
--- memory. An hourly scrub compares both copies with that data, and writes them again if one is damaged.
+-- Each file has a checksum and a second copy on disk (moonkeeper.work.checked_file). Its data also
+-- stays in memory. An hourly scrub compares both copies with that data, and writes them again if
+-- one is damaged.
 local checked_file = require "moonkeeper.work.checked_file"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
@@ -49,7 +50,8 @@ local function lock(path)
   return files[path]
 end
 
--- Reports the outcome of a write that was to replace a damaged copy. A success clears `file.damaged`.
+-- Reports the outcome of a write that was to replace a damaged copy. A success clears
+-- `file.damaged`.
 local function report_repair(file, err)
   local name = "files/" .. file.damaged
   host.set_problem("storage_damaged", file.path, err and ("cannot repair %s: %s"):format(name, err))
@@ -80,12 +82,13 @@ local function store(file, data)
   return ok, err
 end
 
---- Reads a file, and repairs it if necessary. Returns the results of decode(), or nil and an error of
---- checked_file.read().
+--- Reads a file, and repairs it if necessary. Returns the results of decode(), or nil and an error
+--- of checked_file.read().
 ---@param decode fun(data: string): any, any Returns nil and an error if the data is unusable.
 function kept_files.read(path, decode)
   local file <close> = lock(path)
-  -- `stale` is the path of a copy that must be written again. That is no damage if a crash can explain it.
+  -- `stale` is the path of a copy that must be written again. That is no damage if a crash can
+  -- explain it.
   local data, err, stale, is_damage = checked_file.read(path)
   if not data then
     return nil, err
@@ -108,8 +111,8 @@ function kept_files.write(path, data)
   return store(file, nil_if_empty(data))
 end
 
--- Verifies a file, and ends the warning of an old repair. Returns true if the file has been repaired, false
--- if it needed no repair, or nil and an error.
+-- Verifies a file, and ends the warning of an old repair. Returns true if the file has been
+-- repaired, false if it needed no repair, or nil and an error.
 local function scrub_file(path)
   local file <close> = lock(path)
   if file.repaired_ms and core.now_ms() - file.repaired_ms >= WARNING_MS then

@@ -1,8 +1,8 @@
 -- Control loop for the apps in the node's configuration file. It saves a copy of each app that has
 -- started, retries failed apps, and runs a failed app's saved copy between retries.
 --
--- A `spec` is the argument with which host.load() starts the configured source. An app is in one of these
--- states, according to host.app():
+-- A `spec` is the argument with which host.load() starts the configured source. An app is in one of
+-- these states, according to host.app():
 --
 --   starting   The loop waits.
 --   running    save_copy() stores its source and settings once it has started successfully.
@@ -15,7 +15,8 @@ local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.deploy.outdated"
 local restarts = require "moonkeeper.apps.manager.restarts"
 
--- An app whose main chunk is still running after this time is considered to have started successfully.
+-- An app whose main chunk is still running after this time is considered to have started
+-- successfully.
 local SETTLE_MS = 6000
 
 ---@class local_apps.Record
@@ -41,7 +42,8 @@ local function read_saved_copy(name)
   return saved
 end
 
--- Writes `record.saved` if an attempt is due. Returns the delay in ms until the next one, or nil on success.
+-- Writes `record.saved` if an attempt is due. Returns the delay in ms until the next one, or nil on
+-- success.
 local function write_saved_copy(name, record)
   if record.rewrite:remaining_ms() > 0 then
     return record.rewrite:remaining_ms()
@@ -59,8 +61,8 @@ local function write_saved_copy(name, record)
   record.rewrite = nil
 end
 
--- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app that is
--- added later never falls back to the saved copy of an earlier app with the same name.
+-- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app
+-- that is added later never falls back to the saved copy of an earlier app with the same name.
 local function update_records(specs)
   local is_startup = records == nil
   local updated = {}
@@ -79,8 +81,8 @@ local function update_records(specs)
   records = updated
 end
 
--- Saves a copy of a running app once the app has started successfully. Returns the delay in ms until the next
--- attempt, or nil.
+-- Saves a copy of a running app once the app has started successfully. Returns the delay in ms
+-- until the next attempt, or nil.
 local function save_copy(name, app, record)
   if record.serial ~= app.serial then
     record.serial = app.serial
@@ -130,8 +132,8 @@ local function fall_back(name, spec, record)
   })
 end
 
--- Handles an app that has failed or is running from its saved copy. Returns the delay in ms until the next
--- attempt.
+-- Handles an app that has failed or is running from its saved copy. Returns the delay in ms until
+-- the next attempt.
 local function recover(name, spec, record)
   -- The first call after a failure only falls back. Later calls retry the configured source first.
   if record.is_failing then
@@ -194,10 +196,12 @@ local function report_fallback(name, record)
   host.set_problem("app_fallback", name, cause)
 end
 
---- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or
+--- nil.
 return function()
   local specs = host.configured()
-  -- This precedes update_records(), so that the problem of an app that has been removed can be cleared.
+  -- This precedes update_records(), so that the problem of an app that has been removed can be
+  -- cleared.
   for name, record in pairs(records or {}) do
     report_fallback(name, record)
   end

@@ -1,7 +1,9 @@
--- Finds the programs of a new version that do not exist on this node, for apps.manager.dry_run. The result
--- serves only for warnings, so a path counts as present unless the system says in time that it is not.
+-- Finds the programs of a new version that do not exist on this node, for apps.manager.dry_run. The
+-- result serves only for warnings, so a path counts as present unless the system says in time that
+-- it is not.
 --
--- A child process examines the paths. On a hung mount, a file call would block the app manager's later calls.
+-- A child process examines the paths. On a hung mount, a file call would block the app manager's
+-- later calls.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -13,12 +15,14 @@ local GROUPS_MAX = 16 -- processes that examine paths at the same time
 local PATH_BYTES_MAX = 1024
 local PATHS_MAX = 1000
 local MISSING_MAX = 100
--- In its systemd sandbox, the node has private versions of these directories. A program with `user` runs
--- outside that sandbox, and so sees other files in them.
+-- In its systemd sandbox, the node has private versions of these directories. A program with `user`
+-- runs outside that sandbox, and so sees other files in them.
 local PRIVATE_DIRECTORIES = { "/tmp/", "/var/tmp/", "/dev/" }
 
--- Each argument has one path per line, and is examined by its own process. Prints the missing paths.
--- `test` does not distinguish them from paths that the node may not access, so `ls` is asked for the reason.
+-- Each argument has one path per line, and is examined by its own process. Prints the missing
+-- paths.
+-- `test` does not distinguish them from paths that the node may not access, so `ls` is asked for
+-- the reason.
 local SCRIPT = [[
 set -f
 IFS='
@@ -52,8 +56,8 @@ local function is_checkable(program)
   return not account.find_problem(program.user)
 end
 
--- Returns the arguments that run SCRIPT. The directories are dealt out to the groups in turn, so that a hung
--- one hides the results for as few others as possible.
+-- Returns the arguments that run SCRIPT. The directories are dealt out to the groups in turn, so
+-- that a hung one hides the results for as few others as possible.
 local function build_command(paths)
   local groups = {}
   local group_by_directory = {}
@@ -75,8 +79,8 @@ local function build_command(paths)
   return argv
 end
 
--- Returns the set of the lines that the command prints in time. A process that waits for a mount can be
--- unkillable, so this function does not wait for its end.
+-- Returns the set of the lines that the command prints in time. A process that waits for a mount
+-- can be unkillable, so this function does not wait for its end.
 local function read_output(argv, timeout_ms)
   local chunks = {}
   local ended = task.event()
@@ -99,7 +103,8 @@ local function read_output(argv, timeout_ms)
   return lines
 end
 
---- Returns { path, title, count } for each missing file. `title` names the first of `count` jobs that use it.
+--- Returns { path, title, count } for each missing file. `title` names the first of `count` jobs
+--- that use it.
 ---@param programs program.Declaration[]
 return function(programs, timeout_ms)
   local by_path = {}

@@ -1,6 +1,7 @@
--- Implements the RPC methods app_read, app_call, app_check, app_console, app_restart and hook_skip. The node
--- that received the request has validated it; see src/node/api/app_methods.c. A request names its app in
--- `app`. Its `text` is the name of the command or the hook, or the input for the console.
+-- Implements the RPC methods app_read, app_call, app_check, app_console, app_restart and hook_skip.
+-- The node that received the request has validated it; see src/node/api/app_methods.c. A request
+-- names its app in `app`. Its `text` is the name of the command or the hook, or the input for the
+-- console.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.deploy.references"
@@ -14,8 +15,9 @@ local function fail_unknown_app(request)
   return fail("not_found", '%s runs no app named "%s"', core.info().id, request.app)
 end
 
--- Calls a topic of an app. If its handler was canceled or killed, or has returned too much, it may already
--- have acted. Such a failure becomes the reply { error }, so that the request is audited like a success.
+-- Calls a topic of an app. If its handler was canceled or killed, or has returned too much, it may
+-- already have acted. Such a failure becomes the reply { error }, so that the request is audited
+-- like a success.
 local function ask_app(prefix, request, payload)
   local reply, err =
     core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
@@ -28,8 +30,8 @@ end
 
 local methods = {} -- the RPC methods that address a running app, by name
 
--- Runs an operator command of an app. The secrets in the reply are concealed here and not in the app, because
--- the manager also knows the secrets of the app's earlier versions.
+-- Runs an operator command of an app. The secrets in the reply are concealed here and not in the
+-- app, because the manager also knows the secrets of the app's earlier versions.
 local function run_command(request, is_read)
   request.args = request.args or core.array {}
   request.is_read = is_read
@@ -48,7 +50,8 @@ local function run_command(request, is_read)
   if not err or err.code ~= "not_found" then
     return reply, err
   end
-  -- A read without a name asks for the list of commands. An app without commands does not handle the topic.
+  -- A read without a name asks for the list of commands. An app without commands does not handle
+  -- the topic.
   if is_read and request.text == "" then
     return { commands = core.array {} }
   end
@@ -99,7 +102,8 @@ local function accepts_app(method_name, app)
   if app:find "%c" then
     return false
   end
-  -- The report of the entries that a hook has missed outlasts its app, and hook_skip must still clear it.
+  -- The report of the entries that a hook has missed outlasts its app, and hook_skip must still
+  -- clear it.
   return method_name == "hook_skip" or host.app(app) ~= nil
 end
 

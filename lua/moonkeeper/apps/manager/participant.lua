@@ -1,18 +1,19 @@
--- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
--- and every command is idempotent, so a request with an unknown outcome is simply repeated.
+-- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout
+-- state, and every command is idempotent, so a request with an unknown outcome is simply repeated.
 --
--- ../README.md describes the phases of a rollout. Before a node runs the new version, it commits a *claim*
--- that identifies its process, so that a crash is noticed.
+-- ../README.md describes the phases of a rollout. Before a node runs the new version, it commits a
+-- *claim* that identifies its process, so that a crash is noticed.
 --
 -- Within a rollout, this node passes through these states:
 --
---   pending     It runs the accepted version, and claims the new one when it is next in the rollout order.
+--   pending     It runs the accepted version, and claims the new one when it is next in the rollout
+--               order.
 --   loading     Its claim is committed. It loads the new version and runs it for SOAK_MS.
 --   running     The next node may switch. Once all have switched, the trial period begins.
 --   confirmed   The trial period is over, and the version has passed all checks on this node.
 --
--- trial_checks.lua decides whether the version passes. The entry point is Participant:step(), at the end of
--- the file.
+-- trial_checks.lua decides whether the version passes. The entry point is Participant:step(), at
+-- the end of the file.
 local core = require "moonkeeper.core"
 local format_failure = require("moonkeeper.api.health.trial").format_failure
 local host = require "moonkeeper.apps.host"
@@ -20,7 +21,8 @@ local loop = require "moonkeeper.apps.loop"
 local trial_checks = require "moonkeeper.apps.manager.trial_checks"
 local work_registry = require "moonkeeper.work.registry"
 
--- Minimum time that a new version must run on this node before the next node switches to that version.
+-- Minimum time that a new version must run on this node before the next node switches to that
+-- version.
 local SOAK_MS = 1000
 local SAVE_MAX_MS = 10000 -- limit for saving the positions of new commit hooks
 local SAVE_POLL_MS = 10
@@ -58,16 +60,17 @@ function Participant:send(rollout, command, args)
   return core.request("propose", "mk.apps", command, args) ~= nil
 end
 
--- Like send(), but does nothing if a command has already been applied since the rollout was last read. The
--- mark `is_answered` is local to this copy of the rollout, and so disappears with the next read.
+-- Like send(), but does nothing if a command has already been applied since the rollout was last
+-- read. The mark `is_answered` is local to this copy of the rollout, and so disappears with the
+-- next read.
 function Participant:send_once(rollout, command, args)
   if not rollout.is_answered then
     rollout.is_answered = self:send(rollout, command, args)
   end
 end
 
--- Returns the connected members in rollout order. The leader is last, so that leader-only work is not
--- interrupted until the other nodes have run the new version successfully.
+-- Returns the connected members in rollout order. The leader is last, so that leader-only work is
+-- not interrupted until the other nodes have run the new version successfully.
 local function plan_order()
   local order = core.array {}
   local status = core.status()
@@ -80,7 +83,8 @@ local function plan_order()
   return order
 end
 
--- Returns this node's entry in the rollout, or an empty table. It has an `incarnation` after the claim.
+-- Returns this node's entry in the rollout, or an empty table. It has an `incarnation` after the
+-- claim.
 local function find_self(rollout)
   for _, node in ipairs(rollout.nodes) do
     if node.id == NODE then
@@ -90,8 +94,8 @@ local function find_self(rollout)
   return {}
 end
 
--- Proposes the command that is due before this node has a claim, if any. `rollout.turn` is the ID of the node
--- that may claim the version now, or true if any node may.
+-- Proposes the command that is due before this node has a claim, if any. `rollout.turn` is the ID
+-- of the node that may claim the version now, or true if any node may.
 function Participant:seek_claim(rollout, node)
   if rollout.phase == "planning" then
     self:send_once(rollout, "plan", { nodes = plan_order() })
@@ -104,8 +108,8 @@ function Participant:seek_claim(rollout, node)
   end
 end
 
--- Reports this node's rollout state if the state has changed or if a heartbeat is due. Returns the delay in
--- ms until the next report.
+-- Reports this node's rollout state if the state has changed or if a heartbeat is due. Returns the
+-- delay in ms until the next report.
 function Participant:report(rollout, state)
   local trial = self.trial
   local interval_ms = rollout.timeout_ms // REPORTS_PER_TIMEOUT
@@ -128,8 +132,9 @@ local function is_first_to_switch(rollout)
   return true
 end
 
--- Notes the state of the app's work before this node switches, because work that was already down does not
--- count against the new version. Returns the trial's `work`, or nil if this node does not judge the work.
+-- Notes the state of the app's work before this node switches, because work that was already down
+-- does not count against the new version. Returns the trial's `work`, or nil if this node does not
+-- judge the work.
 function Participant:survey_work(app)
   local rollout = app.rollout
   if rollout.trial_ms == 0 then
@@ -137,21 +142,23 @@ function Participant:survey_work(app)
   end
   local running = self.instance:app()
   local is_first = is_first_to_switch(rollout)
-  local previous -- By ID of the work, "up" or "exempt" (from the trial). Nil if the app does not answer.
+  -- By ID of the work, "up" or "exempt" (from the trial). Nil if the app does not answer.
+  local previous
   if running and running.state == "running" then
     previous = work_registry.fetch(self.instance.name, is_first)
   end
   if not app.current then
     previous = {} -- All work of a new app is judged.
   elseif not previous and not is_first then
-    -- The previous version may not have been running here yet, so the verdict is left to the first node.
+    -- The previous version may not have been running here yet, so the verdict is left to the first
+    -- node.
     return nil
   end
   return { id = rollout.id, version = rollout.version, previous = previous or {} }
 end
 
--- Loads the new version. Rollout heartbeats continue during the load, because the old version may take a long
--- time to stop.
+-- Loads the new version. Rollout heartbeats continue during the load, because the old version may
+-- take a long time to stop.
 function Participant:switch(app)
   local trial = self.trial
   local heartbeats = core.spawn_work(function()
@@ -172,21 +179,24 @@ function Participant:switch(app)
   trial.failure = failure
 end
 
--- Rejects the candidate version. The accepted version is restored even if the cluster cannot be reached.
+-- Rejects the candidate version. The accepted version is restored even if the cluster cannot be
+-- reached.
 function Participant:reject(app)
   self:send_once(app.rollout, "fail", { reason = format_failure(NODE, self.trial.failure) })
   self.instance:converge(app.current)
   return loop.RETRY_MS
 end
 
--- Returns the time in ms for which this node still has to report "loading". Zero or less means none.
+-- Returns the time in ms for which this node still has to report "loading". Zero or less means
+-- none.
 function Participant:measure_remaining_soak(rollout)
   local loaded_ms = self.trial.loaded_ms
   if not loaded_ms then -- The load could not be attempted, and the next step repeats it.
     return loop.RETRY_MS
   end
   local soak_ms = loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
-  -- The trial must not begin while a transfer keeps the new version's leader-only work from running.
+  -- The trial must not begin while a transfer keeps the new version's leader-only work from
+  -- running.
   if self.trial.reported_state == "loading" and host.state().is_transferring then
     soak_ms = math.max(soak_ms, loop.RETRY_MS)
   end
@@ -215,7 +225,8 @@ function Participant:report_progress(rollout)
   return delay_ms
 end
 
--- Returns the trial of a rollout that this node has claimed. The first call discards the previous trial.
+-- Returns the trial of a rollout that this node has claimed. The first call discards the previous
+-- trial.
 function Participant:enter_trial(rollout)
   if self.trial.id ~= rollout.id then
     self.trial = { id = rollout.id, reported_state = "loading", reported_ms = core.now_ms() }
@@ -223,9 +234,9 @@ function Participant:enter_trial(rollout)
   return self.trial
 end
 
---- Makes and keeps this node's claim while step() is blocked by an earlier load, such as a rollback that
---- waits for a long grace period. If the node were skipped, the version could pass its trial without having
---- run on the leader.
+--- Makes and keeps this node's claim while step() is blocked by an earlier load, such as a rollback
+--- that waits for a long grace period. If the node were skipped, the version could pass its trial
+--- without having run on the leader.
 function Participant:keep_claim(rollout)
   local node = find_self(rollout)
   if not node.incarnation then
@@ -252,7 +263,8 @@ function Participant:step(app)
   if not has_restarted and not trial.loaded_ms and not trial.failure then
     self:switch(app)
   end
-  -- Whenever this task yields, keep_claim() can enter a later rollout, which makes this step obsolete.
+  -- Whenever this task yields, keep_claim() can enter a later rollout, which makes this step
+  -- obsolete.
   if self.trial == trial and not trial.failure then
     trial_checks.review {
       instance = self.instance,

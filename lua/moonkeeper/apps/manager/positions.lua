@@ -1,12 +1,13 @@
--- Control loop that saves the positions of commit hooks (src/script/hooks/positions.h), and keeps each one
--- for as long as a rollback can return to a version that has used it.
+-- Control loop that saves the positions of commit hooks (src/script/hooks/positions.h), and keeps
+-- each one for as long as a rollback can return to a version that has used it.
 --
--- A position is idle if no hook uses it. Once an app has registered all of its hooks, a review retires its
--- idle positions, which are then ignored until the same hook returns. The review deletes an idle position
--- if no stored version has used it, if the script has removed its hook, or if its app is local or purged.
+-- A position is idle if no hook uses it. Once an app has registered all of its hooks, a review
+-- retires its idle positions, which are then ignored until the same hook returns. The review
+-- deletes an idle position if no stored version has used it, if the script has removed its hook, or
+-- if its app is local or purged.
 --
--- A `history` is the result of the query "history" of machines/apps.sm.lua. hook_starts.lua places the hooks
--- that have no position.
+-- A `history` is the result of the query "history" of machines/apps.sm.lua. hook_starts.lua places
+-- the hooks that have no position.
 local core = require "moonkeeper.core"
 local hook_starts = require "moonkeeper.apps.manager.hook_starts"
 local host = require "moonkeeper.apps.host"
@@ -15,12 +16,15 @@ local names = require "moonkeeper.util.names"
 
 local FILE = ".mk-hook-positions"
 local SAVE_MS = 1000 -- interval between saves, and between retries
--- The interval between exact saves, which also record the progress past entries that no hook receives.
+-- The interval between exact saves, which also record the progress past entries that no hook
+-- receives.
 local EXACT_MS = 600000
--- A shutdown waits this long for the calls of hooks. A longer call is interrupted, and will be repeated.
+-- A shutdown waits this long for the calls of hooks. A longer call is interrupted, and will be
+-- repeated.
 local STOP_MS = 2000
 local STOP_POLL_MS = 10
--- A main chunk that is still running after this time is assumed to have registered all of its hooks.
+-- A main chunk that is still running after this time is assumed to have registered all of its
+-- hooks.
 local SETTLE_MS = 600000
 
 local saved -- the contents of the file, once it has been read
@@ -51,8 +55,8 @@ local function import(contents)
   return true
 end
 
--- Reads the file, and sets `saved` on success. Until then, the hooks wait, because starting them at the
--- present would lose entries silently.
+-- Reads the file, and sets `saved` on success. Until then, the hooks wait, because starting them at
+-- the present would lose entries silently.
 local function load()
   local _, err = kept_files.read(FILE, import)
   if err and err.code == "not_found" then
@@ -96,8 +100,8 @@ local function runs_final_version(app, history)
   return history.current.version == app.version
 end
 
--- Retires or forgets the idle positions of an app that is absent or has registered all of its hooks. Returns
--- false if this must be tried again.
+-- Retires or forgets the idle positions of an app that is absent or has registered all of its
+-- hooks. Returns false if this must be tried again.
 local function review_app(name, serial)
   local next_index = core.next_index() -- The query reflects all entries before this one.
   local history, err = core.request(
@@ -152,7 +156,8 @@ end
 -- Reviews each app whose circumstances have changed. Returns the time until one may be due, or nil.
 local function review_all()
   local state = host.state()
-  -- A review needs the current history, and a deployed app that has yet to start would seem to be absent.
+  -- A review needs the current history, and a deployed app that has yet to start would seem to be
+  -- absent.
   if state.is_catching_up then
     if next(hook_starts.list_apps()) then
       return SAVE_MS
@@ -188,8 +193,8 @@ local function review_all()
   return delay_ms
 end
 
--- During a shutdown, the host starts no further calls. The positions are saved after the last call finishes,
--- so that a clean stop repeats no entry.
+-- During a shutdown, the host starts no further calls. The positions are saved after the last call
+-- finishes, so that a clean stop repeats no entry.
 core.on("shutdown", function()
   local deadline_ms = core.now_ms() + STOP_MS
   while host.is_calling_commit_hooks() and core.now_ms() < deadline_ms do
@@ -201,7 +206,8 @@ core.on("shutdown", function()
   end
 end, { name = "positions" })
 
---- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or
+--- nil.
 return function()
   if not saved then
     load()

@@ -1,5 +1,5 @@
--- Requests of `moonkeeper apps restart`. The control loop of the app carries them out, so that a restart
--- cannot overlap with a rollout or a recovery.
+-- Requests of `moonkeeper apps restart`. The control loop of the app carries them out, so that a
+-- restart cannot overlap with a rollout or a recovery.
 --
 -- A *fresh* restart does not pass the saved state (mk.saved) of the running app to its successor.
 local core = require "moonkeeper.core"
@@ -10,8 +10,8 @@ local restarts = {}
 
 local pending = {} -- { is_fresh, done, failure } by app name
 
--- Waits for the end of the app's main chunk, and returns its error, or nil. A load succeeds after a few
--- seconds even if that chunk is still running, so the chunk can fail afterward.
+-- Waits for the end of the app's main chunk, and returns its error, or nil. A load succeeds after a
+-- few seconds even if that chunk is still running, so the chunk can fail afterward.
 local function await_main_chunk(name)
   while true do
     local revision = host.state().revision
@@ -29,13 +29,15 @@ local function await_main_chunk(name)
   end
 end
 
---- Waits for a restart. Returns { error }, in which `error` is nil after a success, or nil and an error.
+--- Waits for a restart. Returns { error }, in which `error` is nil after a success, or nil and an
+--- error.
 function restarts.request(name, is_fresh)
   if pending[name] then
     return nil, core.error("conflict", "the app is already being restarted")
   end
   local request = { is_fresh = is_fresh, done = task.event() }
-  -- Some main chunks run for as long as their app, so the new one is awaited only if the old one has ended.
+  -- Some main chunks run for as long as their app, so the new one is awaited only if the old one
+  -- has ended.
   local is_finite = host.app(name).main_ended
   pending[name] = request
   local _ <close> = setmetatable({}, {

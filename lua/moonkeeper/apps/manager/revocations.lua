@@ -1,9 +1,10 @@
 -- Revokes the leases of the locks and singletons that this node has failed to release.
 --
--- Cluster time does not advance without a quorum, so such a lease would block the next holder for most of
--- its TTL after the outage. The list is saved in a file, because the last nodes of a cluster that shuts down
--- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
--- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
+-- Cluster time does not advance without a quorum, so such a lease would block the next holder for
+-- most of its TTL after the outage. The list is saved in a file, because the last nodes of a
+-- cluster that shuts down can revoke their leases only after their next start. An app submits a
+-- lease only when nothing can depend on it anymore, so a revocation is safe at any later time, and
+-- a lost entry only makes the lease expire.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kept_files = require "moonkeeper.apps.manager.kept_files"
@@ -13,7 +14,8 @@ local task = require "moonkeeper.api.task"
 local FILE = ".mk-revocations"
 local EVENT = "moonkeeper.revocation" -- Its payload is a revocations.Lease, or { is_save = true }.
 local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
--- A shutdown waits for pending proposals. A proposal that times out still commits, as the next attempt sees.
+-- A shutdown waits for pending proposals. A proposal that times out still commits, as the next
+-- attempt sees.
 local REVOKE_OPTIONS = { timeout_ms = 1000 }
 local CONCURRENCY = 16
 
@@ -37,7 +39,7 @@ local function list_pending()
   return list
 end
 
--- ---- file ----------------------------------------------------------------------------------------
+-- ---- file ---------------------------------------------------------------------------------------
 
 -- Adds the saved leases to `pending`. Raises an error if the file is unreadable or malformed.
 local function load()
@@ -70,8 +72,8 @@ end
 
 local is_dirty = false -- True if `pending` has changed since the last save began.
 
--- The request goes to the end of the hook's queue, so that one write covers a burst of changes. During a
--- shutdown, the node waits for that hook.
+-- The request goes to the end of the hook's queue, so that one write covers a burst of changes.
+-- During a shutdown, the node waits for that hook.
 local function queue_save()
   is_dirty = true
   core.emit(EVENT, { is_save = true })
@@ -91,7 +93,7 @@ local function on_submitted(ev)
   queue_save()
 end
 
--- ---- revocation ----------------------------------------------------------------------------------
+-- ---- revocation ---------------------------------------------------------------------------------
 
 local function has_key_with_prefix(keys, prefix)
   for _, key in ipairs(keys) do
@@ -111,14 +113,14 @@ local function revoke(lease)
     end
     lease.start_key = nil
   end
-  -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
-  -- assumes that the lease does not end and get granted again between the two requests.
+  -- A client can choose the ID of a lease that has ended, so the key must still belong to the
+  -- lease. This assumes that the lease does not end and get granted again between the two requests.
   local found = core.request("query", "kv", "lease", { id = lease.id, keys = true }, {})
   if not found then
     return
   end
-  -- A lease that exists but has no keys stays pending, because a claim whose proposal has timed out can still
-  -- attach the key. The reply for a lease that has ended has neither `count` nor `keys`.
+  -- A lease that exists but has no keys stays pending, because a claim whose proposal has timed out
+  -- can still attach the key. The reply for a lease that has ended has neither `count` nor `keys`.
   if found.count == 0 then
     return
   end

@@ -1,9 +1,10 @@
 -- Saves the trace (src/script/debug/trace.h), so that it outlives the node's process.
 --
--- A journal consists of the files .mk-trace/JOURNAL.PART. It begins with a copy of the whole trace, and new
--- records are appended once per second without syncing. When it has doubled in size, a new journal is written
--- and the old one is deleted, starting with part 1. The oldest journal that has a part 1 is thus the valid
--- one. Each file is a sequence of pages with their checksums. A page is a batch of encoded records.
+-- A journal consists of the files .mk-trace/JOURNAL.PART. It begins with a copy of the whole trace,
+-- and new records are appended once per second without syncing. When it has doubled in size, a new
+-- journal is written and the old one is deleted, starting with part 1. The oldest journal that has
+-- a part 1 is thus the valid one. Each file is a sequence of pages with their checksums. A page is
+-- a batch of encoded records.
 --
 -- Purging an app also takes a new journal, because files are only appended to.
 local backoff = require "moonkeeper.util.backoff"
@@ -75,8 +76,8 @@ local function load_part(path, last_page)
   return last_page
 end
 
--- The last page lists the actions that were still in progress. The process has ended without saving their
--- outcomes, so they are restored as "unknown".
+-- The last page lists the actions that were still in progress. The process has ended without saving
+-- their outcomes, so they are restored as "unknown".
 local function restore_pending(last_page)
   local page = {}
   if last_page then
@@ -89,8 +90,8 @@ local function restore_pending(last_page)
   host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
 end
 
--- Restores the valid journal, and sets `valid_number`. The names are listed in order, so the oldest journal
--- comes first, and each journal starts with its lowest part.
+-- Restores the valid journal, and sets `valid_number`. The names are listed in order, so the oldest
+-- journal comes first, and each journal starts with its lowest part.
 local function load()
   local last_page
   for _, name in ipairs(list_files()) do

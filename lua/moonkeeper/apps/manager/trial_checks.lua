@@ -1,10 +1,10 @@
 -- Judges the new version of an app on this node during a rollout, for participant.lua.
 --
--- The trial consists of named checks that each return pass, wait or fail. The version is rejected as soon as
--- one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
+-- The trial consists of named checks that each return pass, wait or fail. The version is rejected
+-- as soon as one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
 --
--- Exclusive work that the new version adds may not start until the work that it removes ends. Such a
--- wait is a *conflict*, and extends the trial.
+-- Exclusive work that the new version adds may not start until the work that it removes ends. Such
+-- a wait is a *conflict*, and extends the trial.
 local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
@@ -13,8 +13,8 @@ local succession = require "moonkeeper.singleton.succession"
 local work_registry = require "moonkeeper.work.registry"
 
 local HOOKS_MAX_MS = 120000 -- limit for the first calls of state hooks, which may have no timeout
--- The state machine rejects the version if this node is silent for the rollout's timeout, so a call to the
--- app gets only a fraction of that time.
+-- The state machine rejects the version if this node is silent for the rollout's timeout, so a call
+-- to the app gets only a fraction of that time.
 local CALLS_PER_TIMEOUT = 6
 
 local NODE = core.info().id
@@ -31,7 +31,7 @@ local trial_checks = {}
 ---@field work_failure string? Why the work registry rejects the version.
 ---@field work_delay string? Why the work registry cannot decide yet.
 
--- ---- evidence ------------------------------------------------------------------------------------
+-- ---- evidence -----------------------------------------------------------------------------------
 
 local function get_call_timeout_ms(rollout)
   return math.max(1, rollout.timeout_ms // CALLS_PER_TIMEOUT)
@@ -47,7 +47,8 @@ local function find_conflict(app)
   return succession.find_any_conflict(app)
 end
 
--- Returns the time since which a condition has been true, given the previous result, or nil if it is false.
+-- Returns the time since which a condition has been true, given the previous result, or nil if it
+-- is false.
 local function track_since(condition, since_ms)
   if not condition then
     return nil
@@ -55,8 +56,8 @@ local function track_since(condition, since_ms)
   return since_ms or core.now_ms()
 end
 
--- Adds the state of the app's work to the evidence. For that work, the trial period counts from the time at
--- which all nodes have switched and nothing keeps it from starting.
+-- Adds the state of the app's work to the evidence. For that work, the trial period counts from the
+-- time at which all nodes have switched and nothing keeps it from starting.
 local function observe_work(evidence)
   local name = evidence.instance.name
   local rollout = evidence.rollout
@@ -84,7 +85,7 @@ local function observe_work(evidence)
   end
 end
 
--- ---- checks --------------------------------------------------------------------------------------
+-- ---- checks -------------------------------------------------------------------------------------
 
 local PASS = "pass"
 local WAIT = "wait"
@@ -137,8 +138,9 @@ end
 local function check_work_has_been_tried(evidence)
   local conflict = evidence.conflict
   if conflict then
-    -- After the trial period, a node can switch only once the rollout has ended. If the old work runs on a
-    -- node that has missed the rollout, a wait for the new work would therefore never end.
+    -- After the trial period, a node can switch only once the rollout has ended. If the old work
+    -- runs on a node that has missed the rollout, a wait for the new work would therefore never
+    -- end.
     if has_missed_rollout(evidence.rollout, conflict.node) then
       return PASS
     end
@@ -153,7 +155,8 @@ local function check_work_has_been_tried(evidence)
   return PASS
 end
 
--- Without this check, a hook that is slow, or that waits for a slow one, could fail only after the trial.
+-- Without this check, a hook that is slow, or that waits for a slow one, could fail only after the
+-- trial.
 local function check_hooks_have_been_tried(evidence)
   if evidence.rollout.trial_ms == 0 or core.now_ms() >= evidence.trial.loaded_ms + HOOKS_MAX_MS then
     return PASS

@@ -30,7 +30,8 @@ end
 local function list_fields(rows)
   local fields = {}
   local count = 0
-  -- A table with N entries is a list if it has the keys 1 to N, in whatever order pairs() visits them.
+  -- A table with N entries is a list if it has the keys 1 to N, in whatever order pairs() visits
+  -- them.
   for _, row in pairs(rows) do
     count = count + 1
     if rows[count] == nil or not is_record(row) then
@@ -47,7 +48,8 @@ local function print_rows(rows, columns)
   local titles = {}
   for i, name in ipairs(columns) do
     local is_number = rows[1] and type(rows[1][name]) == "number"
-    -- "|" and ">" have a meaning in the titles of cli.print_list(), where ">" aligns a column to the right.
+    -- "|" and ">" have a meaning in the titles of cli.print_list(), where ">" aligns a column to
+    -- the right.
     titles[i] = (is_number and ">" or "") .. name:upper():gsub("[|>_%c]", " ")
   end
   cli.print_list(rows, table.concat(titles, "|"), function(row)
@@ -59,7 +61,8 @@ local function print_rows(rows, columns)
   end)
 end
 
--- Prints a list of records as a table, a single record as one row per field, and other tables as JSON.
+-- Prints a list of records as a table, a single record as one row per field, and other tables as
+-- JSON.
 local function print_result(result, command)
   if result == nil then
     return
@@ -103,11 +106,11 @@ local function print_commands(app, commands)
   end)
 end
 
--- Runs a command on the member `id`, or on the leader if that is nil. Returns { reply, command }, where
--- `command` is the command's declaration, or nil and an error.
+-- Runs a command on the member `id`, or on the leader if that is nil. Returns { reply, command },
+-- where `command` is the command's declaration, or nil and an error.
 local function call(id, app, name, arguments)
-  -- The listing tells whether the command only reads, which selects the method. The call then goes to the
-  -- node that has sent the listing, even if the leader changes in between.
+  -- The listing tells whether the command only reads, which selects the method. The call then goes
+  -- to the node that has sent the listing, even if the leader changes in between.
   local listing, err = inspect.request_app("app_read", id, app, NO_COMMAND, NO_ARGUMENTS)
   if not listing then
     return nil, err

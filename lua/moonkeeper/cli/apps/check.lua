@@ -1,6 +1,6 @@
 -- Checks an app and its settings on this host, for `dev`, `lint`, `apps lint` and `apps deploy`.
--- A reference (deploy/references.lua) without a value gets a placeholder, so that all other settings are
--- still checked.
+-- A reference (deploy/references.lua) without a value gets a placeholder, so that all other
+-- settings are still checked.
 local bundle = require "moonkeeper.deploy.bundle"
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.deploy.dependencies"
@@ -14,7 +14,8 @@ local check = {}
 local fs = { list = cli.list_lua_files, real_path = cli.real_path }
 check.fs = fs
 
--- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
+-- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a
+-- bundle.
 function fs.read(path)
   local file <close>, open_error = io.open(path, "rb")
   if not file then
@@ -33,7 +34,8 @@ function check.read_app(name, origin)
   return bundle.collect(fs, name, origin)
 end
 
---- Warns about the modules that a bundle requires but lacks, even in code that a check does not reach.
+--- Warns about the modules that a bundle requires but lacks, even in code that a check does not
+--- reach.
 function check.note_missing_modules(name, app)
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
     cli.note(
@@ -46,15 +48,16 @@ function check.note_missing_modules(name, app)
   end
 end
 
---- Reads the app in a directory, for src/cli/dev/app_source.c. Unlike a bundle, the result has the paths of
---- this host.
+--- Reads the app in a directory, for src/cli/dev/app_source.c. Unlike a bundle, the result has the
+--- paths of this host.
 ---@return { name: string, script: string, files: table<string, string> }
 function check.read_directory(path)
   local directory = path:gsub("/+$", "")
   local name = bundle.name_directory(fs, directory)
   local app = bundle.collect(fs, name, path)
   check.note_missing_modules(name, app)
-  -- The keys of app.files and app.path start with the app's name, which is replaced with the directory.
+  -- The keys of app.files and app.path start with the app's name, which is replaced with the
+  -- directory.
   local files = {}
   for key, text in pairs(app.files) do
     files[directory .. key:sub(#name + 1)] = text
@@ -62,8 +65,9 @@ function check.read_directory(path)
   return { name = name, script = directory .. app.path:sub(#name + 1), files = files }
 end
 
---- Reads the file that a reference names, like mk.fs.read. Every failure counts as a missing file, because
---- a secret may be readable only by the node's user. The error matters only if the text is nil.
+--- Reads the file that a reference names, like mk.fs.read. Every failure counts as a missing file,
+--- because a secret may be readable only by the node's user. The error matters only if the text is
+--- nil.
 function check.read_reference(path)
   return fs.read(path), { code = "not_found" }
 end
@@ -73,7 +77,8 @@ end
 ---@field violates_schema boolean? True if mk.config.declare has raised that error.
 ---@field uncertain_error string? An error that a placeholder may have caused.
 
--- Checks the state machines of a bundle, and then the app itself. find_error() describes the parameters.
+-- Checks the state machines of a bundle, and then the app itself. find_error() describes the
+-- parameters.
 ---@return check.Findings
 local function lint_bundle(name, app, config, unchecked, environment)
   for path, text in pairs(app.files) do
@@ -87,9 +92,9 @@ local function lint_bundle(name, app, config, unchecked, environment)
   if not message then
     return {}
   end
-  -- A violation of the schema is certain, because mk.config checks only the type of a placeholder. Bundled
-  -- scripts also have rules for their settings outside the schema, but never apply them to the value of a
-  -- reference.
+  -- A violation of the schema is certain, because mk.config checks only the type of a placeholder.
+  -- Bundled scripts also have rules for their settings outside the schema, but never apply them to
+  -- the value of a reference.
   local is_bundled_rule = app.path:find "^bundled:" and message:find "^config: "
   if #unchecked == 0 or violates_schema or is_bundled_rule then
     return { error = message, violates_schema = violates_schema }
@@ -107,7 +112,8 @@ function check.find_error(name, app, config, unchecked, environment)
   return lint_bundle(name, app, config, unchecked, environment).error
 end
 
--- Returns true if the error concerns an absent module whose name is a literal, and so not a placeholder.
+-- Returns true if the error concerns an absent module whose name is a literal, and so not a
+-- placeholder.
 local function is_missing_module_error(name, app, message)
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
     if message:find(("module '%s' not found:"):format(call.module), 1, true) then

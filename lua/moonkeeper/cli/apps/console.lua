@@ -27,7 +27,8 @@ local function evaluate(id, app, source)
   return inspect.report_app_error(app, err)
 end
 
--- Returns true if the source compiles neither as an expression nor as a statement, but more input could help.
+-- Returns true if the source compiles neither as an expression nor as a statement, but more input
+-- could help.
 local function is_incomplete(source)
   local _, expression_error = load("return " .. source, "=console", "t")
   if not expression_error then

@@ -1,9 +1,12 @@
--- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and monitors it.
+-- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and
+-- monitors it.
 --
--- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the rollout until
--- the version is accepted or has failed. moonkeeper/apps/README.md describes the phases of a rollout.
+-- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the
+-- rollout until the version is accepted or has failed. moonkeeper/apps/README.md describes the
+-- phases of a rollout.
 --
--- Below, `record` is a version record of machines/apps.sm.lua, and `app` is an app's files and configuration.
+-- Below, `record` is a version record of machines/apps.sm.lua, and `app` is an app's files and
+-- configuration.
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
@@ -27,10 +30,10 @@ local NODE_STATES =
 
 local commands = {}
 
--- ---- preparation ---------------------------------------------------------------------------------
+-- ---- preparation --------------------------------------------------------------------------------
 
--- Returns the settings of the current version, and notes that they are kept. Returns nil if there is no
--- current version.
+-- Returns the settings of the current version, and notes that they are kept. Returns nil if there
+-- is no current version.
 local function fetch_current_config(name)
   local history, err = cli.request_machine("query", MACHINE, "history", { name = name })
   if err and err.code == "not_found" then
@@ -46,7 +49,8 @@ local function fetch_current_config(name)
   return config
 end
 
--- Returns the app at `origin` with its settings. They come from --config, or else from the current version.
+-- Returns the app at `origin` with its settings. They come from --config, or else from the current
+-- version.
 local function read_app(name, origin, flags)
   local app = check.read_app(name, origin)
   if flags.config then
@@ -66,8 +70,8 @@ local function read_app(name, origin, flags)
   return app
 end
 
---- Returns the settings of a bundled script from a file, with this host's values for their references and
---- without defaults. Exits if they are invalid.
+--- Returns the settings of a bundled script from a file, with this host's values for their
+--- references and without defaults. Exits if they are invalid.
 function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
   local ANY_NODE <const> = nil -- The settings are not checked against the ID and labels of a node.
@@ -114,8 +118,8 @@ local function prepare(name, origin, flags)
   local trial_ms = cli.duration("trial", flags.trial)
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
-  -- References name files and variables of the nodes, so the first node checks their values. Their defaults
-  -- are not checked here either, because the nodes may never use them.
+  -- References name files and variables of the nodes, so the first node checks their values. Their
+  -- defaults are not checked here either, because the nodes may never use them.
   local config, unchecked = references.substitute(app.config, { checks_defaults = false })
   local message = check.find_error(name, app, config, unchecked, preview.fetch_environment(name))
   if message then
@@ -127,10 +131,10 @@ local function prepare(name, origin, flags)
   return args, app.files
 end
 
--- ---- rollout -------------------------------------------------------------------------------------
+-- ---- rollout ------------------------------------------------------------------------------------
 
--- Prints the progress messages that are not yet in the set `printed`, and adds them to it. `is_overdue` means
--- that the nodes are slow to confirm the version.
+-- Prints the progress messages that are not yet in the set `printed`, and adds them to it.
+-- `is_overdue` means that the nodes are slow to confirm the version.
 local function print_progress(rollout, printed, is_overdue)
   local function print_once(line)
     if not printed[line] then
@@ -151,7 +155,8 @@ local function print_progress(rollout, printed, is_overdue)
   end
 end
 
--- Returns the app's history, which is empty if the app has been removed. Exits if it cannot be read.
+-- Returns the app's history, which is empty if the app has been removed. Exits if it cannot be
+-- read.
 local function fetch_history(name)
   -- The version may crash the nodes, so even a short --timeout must not end the wait for its fate.
   local history, err = versions.request("query", "history", { name = name }, versions.OUTAGE_MS)
@@ -165,7 +170,8 @@ local function fetch_history(name)
   return history or { versions = {} }
 end
 
--- Waits for a rollout to end. Returns the version record for that rollout and the app's version history.
+-- Waits for a rollout to end. Returns the version record for that rollout and the app's version
+-- history.
 local function follow(name, id)
   local printed = {}
   local history = fetch_history(name)
@@ -198,7 +204,8 @@ local DEPLOYMENT_PROBLEMS = {
   work_at_risk = true,
 }
 
--- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
+-- Returns the cause of each health problem that an app reports on the reachable nodes, omitting
+-- duplicates.
 local function list_problems(name)
   local cluster = survey.try_collect()
   if not cluster then
@@ -219,8 +226,8 @@ local function list_problems(name)
   return causes
 end
 
--- A health problem does not end a trial, so a version can be accepted even though the programs that the app
--- runs are failing.
+-- A health problem does not end a trial, so a version can be accepted even though the programs that
+-- the app runs are failing.
 local function warn_about_problems(name, version, history)
   local causes = list_problems(name)
   if #causes == 0 then
@@ -290,8 +297,9 @@ local function require_current(name, record, history)
 end
 
 -- Prints the outcome of a successful deployment. `work` and `compared_version` are the results of
--- preview.list_added_and_removed(). `stored` is the result of the "deploy" command. It has `unchanged` if the
--- same bundle was already current, and `joined` if it was already being rolled out.
+-- preview.list_added_and_removed(). `stored` is the result of the "deploy" command. It has
+-- `unchanged` if the same bundle was already current, and `joined` if it was already being rolled
+-- out.
 local function report_success(name, record, stored, work, compared_version)
   record.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then

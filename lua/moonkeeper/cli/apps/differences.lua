@@ -1,5 +1,5 @@
--- Compares the files and settings of two versions of an app, for `apps deploy --dry-run`. The comparison of
--- lines is greedy, so it does not always find the smallest difference.
+-- Compares the files and settings of two versions of an app, for `apps deploy --dry-run`. The
+-- comparison of lines is greedy, so it does not always find the smallest difference.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"
@@ -28,7 +28,8 @@ function differences.list_keys(old, new)
   return keys
 end
 
---- Returns the entries of a list by the given field, or nil unless that field identifies each of them.
+--- Returns the entries of a list by the given field, or nil unless that field identifies each of
+--- them.
 function differences.index_by(field, list)
   local entries = {}
   for i, entry in pairs(list) do
@@ -44,11 +45,12 @@ function differences.index_by(field, list)
   return entries
 end
 
--- Appends { path, old, new } to `changes` for each setting at or below `path` that differs, and returns it.
+-- Appends { path, old, new } to `changes` for each setting at or below `path` that differs, and
+-- returns it.
 local function compare_values(path, old, new, changes)
   if type(old) == "table" and type(new) == "table" then
-    -- Lists of named entries are compared by name. If they were compared by position, inserting a job would
-    -- appear to change all later ones.
+    -- Lists of named entries are compared by name. If they were compared by position, inserting a
+    -- job would appear to change all later ones.
     local old_entries = differences.index_by("name", old)
     local new_entries = differences.index_by("name", new)
     if old_entries and new_entries then
@@ -84,8 +86,9 @@ local function split_lines(text)
   return lines
 end
 
--- Returns the nearest positions from old[i] and new[j] at which the lines are equal. The ends of both texts
--- match too, because both elements are nil there. Without a match nearby, it returns the ends.
+-- Returns the nearest positions from old[i] and new[j] at which the lines are equal. The ends of
+-- both texts match too, because both elements are nil there. Without a match nearby, it returns the
+-- ends.
 local function find_match(old, new, i, j)
   -- `distance` lines are skipped in total: `skipped` in the old text, and the rest in the new one.
   for distance = 0, SEARCH_LINES do
@@ -125,7 +128,8 @@ local function is_multiline_change(change)
   return change.old:find "\n" or change.new:find "\n"
 end
 
---- Returns { path, old, new, lines } for each setting that differs. `lines` is set for multi-line text.
+--- Returns { path, old, new, lines } for each setting that differs. `lines` is set for multi-line
+--- text.
 function differences.of_config(old, new)
   local changes = compare_values("config", old, new, mk.array {})
   for _, change in ipairs(changes) do

@@ -1,13 +1,13 @@
--- Prints what the programs of a rejected version have written. The reason for the rejection omits that,
--- because it is stored in the cluster. A user who may deploy may also read logs.
+-- Prints what the programs of a rejected version have written. The reason for the rejection omits
+-- that, because it is stored in the cluster. A user who may deploy may also read logs.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 
 local LINES_READ = 100
 local LINES_SHOWN = 20
 
--- Returns what the app's programs have printed on a node since `since_ms`. Only such log lines have the field
--- `stream`. Duplicates are omitted, because a failed program is usually repeated.
+-- Returns what the app's programs have printed on a node since `since_ms`. Only such log lines have
+-- the field `stream`. Duplicates are omitted, because a failed program is usually repeated.
 local function read_output(id, app, since_ms)
   local page = cli.request("app_logs", id, app, LINES_READ)
   if not page then
@@ -33,8 +33,8 @@ local function print_output(id, texts)
   end
 end
 
--- `version` is the record of the rejected version, and its `failure` is the reason. Only the nodes that the
--- reason names are asked. The others would repeat the output, or may be down.
+-- `version` is the record of the rejected version, and its `failure` is the reason. Only the nodes
+-- that the reason names are asked. The others would repeat the output, or may be down.
 return function(app, version)
   local is_named = {}
   for word in version.failure:gmatch "[%w_.-]+" do

@@ -1,4 +1,5 @@
--- moonkeeper apps hooks: lists script hooks and their statistics, and lets a commit hook skip an entry.
+-- moonkeeper apps hooks: lists script hooks and their statistics, and lets a commit hook skip an
+-- entry.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -99,8 +100,9 @@ local function skip(args, flags)
   if not index or index == 0 then
     cli.usage_error "hooks skip requires an app and a log index"
   end
-  -- The command also acknowledges a gap, which is a range of entries that a hook has missed. A node keeps
-  -- reporting a gap after the app has gone, so the nodes that do not run the app are asked too.
+  -- The command also acknowledges a gap, which is a range of entries that a hook has missed. A node
+  -- keeps reporting a gap after the app has gone, so the nodes that do not run the app are asked
+  -- too.
   local ids = inspect.members(flags)
   local changed_ids = mk.array {}
   local exit_code = 0

@@ -1,5 +1,5 @@
--- Sends the requests of the `apps` actions to individual members. The contacted node relays each request to
--- the target member, so these commands also work through the local socket.
+-- Sends the requests of the `apps` actions to individual members. The contacted node relays each
+-- request to the target member, so these commands also work through the local socket.
 --
 -- `flags` are the command's flags, of which only --node matters here, so {} selects all members.
 local cli = require "moonkeeper.cli"
@@ -33,8 +33,8 @@ function inspect.members(flags)
   return ids
 end
 
--- Calls an RPC method on a member and returns the result, or nil and an error. Exits on errors that are not
--- specific to that member, such as permission errors.
+-- Calls an RPC method on a member and returns the result, or nil and an error. Exits on errors that
+-- are not specific to that member, such as permission errors.
 function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
   local code = err and err.code
@@ -44,7 +44,8 @@ function inspect.request(id, method, ...)
   return result, err
 end
 
--- Reports that a member did not respond, and returns the exit code. The default action is "inspect".
+-- Reports that a member did not respond, and returns the exit code. The default action is
+-- "inspect".
 function inspect.report(id, err, action)
   local cause = err.message ~= "" and err.message or err.code
   cli.note(("cannot %s %s: %s"):format(action or "inspect", id, cause))
@@ -70,8 +71,9 @@ function inspect.fail_unknown_app(name, flags)
   )
 end
 
--- Calls a method that concerns one app, such as app_call, and appends the timeout to the parameters. Returns
--- the reply, or nil and an error. If the reply itself reports the error, it is in the error's field `reply`.
+-- Calls a method that concerns one app, such as app_call, and appends the timeout to the
+-- parameters. Returns the reply, or nil and an error. If the reply itself reports the error, it is
+-- in the error's field `reply`.
 function inspect.request_app(method, ...)
   local params = table.pack(...)
   params[params.n + 1] = cli.timeout_ms()
@@ -102,8 +104,8 @@ function inspect.check_app_reply(name, reply, err)
   return reply
 end
 
--- Returns the selected members that run an app or are unreachable, with the leader last, and the longest
--- time that their work may take to stop. Exits if there are none.
+-- Returns the selected members that run an app or are unreachable, with the leader last, and the
+-- longest time that their work may take to stop. Exits if there are none.
 function inspect.list_hosts(name, flags)
   local ids = {}
   local leaders = {}

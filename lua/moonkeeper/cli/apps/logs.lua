@@ -85,7 +85,8 @@ local function print_merged(lines, count)
   end
 end
 
--- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or nil.
+-- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or
+-- nil.
 local function read_member(reader, id, cursor, lines)
   for _ = 1, PAGES_MAX do
     -- The first request asks for the latest lines, and the later ones continue from the cursor.

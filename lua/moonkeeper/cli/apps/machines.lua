@@ -1,6 +1,6 @@
--- Compares the state machines in a version of an app with the installed ones. A state machine is never
--- downgraded, so the two can differ, for example after a rollback. A difference that a deployment would not
--- remove is called drift.
+-- Compares the state machines in a version of an app with the installed ones. A state machine is
+-- never downgraded, so the two can differ, for example after a rollback. A difference that a
+-- deployment would not remove is called drift.
 --
 -- `files` maps the paths of an app's files to their text.
 local cli = require "moonkeeper.cli"
@@ -17,8 +17,8 @@ local function is_machine_file(path)
   return path:find "%.sm%.lua$" ~= nil
 end
 
--- Warns if a newer version of the state machine in `source` is installed. `app_version` is the number of the
--- app's version that contains the source.
+-- Warns if a newer version of the state machine in `source` is installed. `app_version` is the
+-- number of the app's version that contains the source.
 local function note_if_newer(app_version, source)
   local _, name, version = cli.lint_machine(source)
   local status = name and cli.request_machine("query", name, "mk.status", { source = source })
@@ -45,8 +45,8 @@ local function note_if_newer(app_version, source)
   cli.note("  " .. REMEDY:format(status.version + 1))
 end
 
---- Warns about each state machine that is newer than the source in this version of an app. Prints nothing
---- if the cluster is unavailable.
+--- Warns about each state machine that is newer than the source in this version of an app. Prints
+--- nothing if the cluster is unavailable.
 ---@param version table? A version record of mk.apps.
 function machines.note_newer(version)
   if not version then
@@ -82,8 +82,8 @@ function machines.note_reserved_names(files)
   end
 end
 
---- Warns about the state machines that remain installed after the first version of an app has failed its
---- trial.
+--- Warns about the state machines that remain installed after the first version of an app has
+--- failed its trial.
 function machines.note_installed(files)
   for _, path in ipairs(names.sorted_keys(files)) do
     local _, name, version
@@ -118,8 +118,8 @@ local function list_known(files)
   return known
 end
 
--- Returns false only if a state machine from list_known() is known to lack the command. If the node does not
--- tell, the command may exist, so that no false warning results.
+-- Returns false only if a state machine from list_known() is known to lack the command. If the node
+-- does not tell, the command may exist, so that no false warning results.
 local function may_have_command(machine, command)
   if machine.source then
     return cli.machine_has_command(machine.source, command)
@@ -151,8 +151,8 @@ local function find_mismatch(filter, known)
   return ('there is no state machine "%s"'):format(filter.machine)
 end
 
---- Warns about each commit hook whose filter names no existing command. That is not an error, because the
---- state machine may be installed or upgraded later.
+--- Warns about each commit hook whose filter names no existing command. That is not an error,
+--- because the state machine may be installed or upgraded later.
 ---@param filters table[] { machine, cmd, file, line }, where "" matches anything. May contain duplicates.
 function machines.note_unmatched_filters(filters, files)
   if not filters[1] then
@@ -185,9 +185,10 @@ local function fail_changed_source(path, name, version)
   )
 end
 
---- Compares an app's files with the installed state machines. Returns two lists: { name, from, to } for each
---- upgrade that a deployment would make, and { name, path, version, installed? } for each difference that
---- it would leave. Exits if a file differs from the installed source of the same version.
+--- Compares an app's files with the installed state machines. Returns two lists: { name, from, to }
+--- for each upgrade that a deployment would make, and { name, path, version, installed? } for each
+--- difference that it would leave. Exits if a file differs from the installed source of the same
+--- version.
 ---@param is_current boolean The app already runs these files, so a deployment would not load them again.
 function machines.compare(files, is_current)
   local upgrades = mk.array {}

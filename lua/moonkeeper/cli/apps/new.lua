@@ -1,7 +1,7 @@
 -- moonkeeper apps new: creates a project from lua/examples/starter.
 --
--- The project gets its own copy of the type declarations and of the luacheck configuration. It therefore
--- refers to no path of an installation, and works on every computer that checks it out.
+-- The project gets its own copy of the type declarations and of the luacheck configuration. It
+-- therefore refers to no path of an installation, and works on every computer that checks it out.
 local cli = require "moonkeeper.cli"
 local names = require "moonkeeper.util.names"
 

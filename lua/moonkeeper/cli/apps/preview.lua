@@ -1,8 +1,9 @@
 -- moonkeeper apps deploy --dry-run, and the part of its checks that precedes every deployment.
 --
--- Each node checks the new bundle, that is the app's files and settings, without starting it. A dry run also
--- compares that bundle with the current one, and predicts the effect on the app and on each entry of its
--- work, such as a job. `deployment` has the arguments of the "deploy" command of mk.apps.
+-- Each node checks the new bundle, that is the app's files and settings, without starting it. A dry
+-- run also compares that bundle with the current one, and predicts the effect on the app and on
+-- each entry of its work, such as a job. `deployment` has the arguments of the "deploy" command of
+-- mk.apps.
 --
 -- The effect on the app is "start", "keep", "restart" or "reconfigure", which applies new settings
 -- to the running app. moonkeeper.cli.apps.work_changes derives the effect on the entries.
@@ -30,7 +31,8 @@ local preview = {}
 
 ---@class preview.Findings
 ---@field nodes { node: string, outcome: string, error: string? }[] One element for each member. The outcome
---- is "valid", "references valid", "disabled" (the node runs no deployed apps), "unreachable" or "failed".
+--- is "valid", "references valid", "disabled" (the node runs no deployed apps), "unreachable" or
+--- "failed".
 ---@field policy work_changes.Policy? The policy of the running version, or of the new one if the app is not
 --- loaded. Nil if any change of the settings restarts the app.
 ---@field checked_policy work_changes.Policy? The policy of the new version.
@@ -56,7 +58,8 @@ local function merge_reply(findings, id, reply)
   end
 end
 
--- Returns what the first reachable node that runs deployed apps knows about an app, or an empty table.
+-- Returns what the first reachable node that runs deployed apps knows about an app, or an empty
+-- table.
 local function fetch_without_bundle(name)
   for _, id in ipairs(inspect.try_members {} or {}) do
     local reply =
@@ -68,7 +71,8 @@ local function fetch_without_bundle(name)
   return {}
 end
 
---- Lets each member check a bundle. If the bundle is too large to send, they check only its references.
+--- Lets each member check a bundle. If the bundle is too large to send, they check only its
+--- references.
 ---@return preview.Findings
 local function check_on_nodes(name, bundle)
   local nodes = mk.array {}
@@ -89,7 +93,8 @@ local function check_on_nodes(name, bundle)
       "the app exceeds %d KiB, so the nodes do not look for missing programs or conflicting names"
     cli.note(note:format(BUNDLE_BYTES_MAX >> 10))
   end
-  -- If even the settings are too large to send to another node, the policy needs a separate request.
+  -- If even the settings are too large to send to another node, the policy needs a separate
+  -- request.
   if #encoded > BUNDLE_BYTES_MAX then
     findings.policy = fetch_without_bundle(name).policy
   end
@@ -107,8 +112,8 @@ local function check_on_nodes(name, bundle)
   return findings
 end
 
---- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps. Returns
---- nil if there is none, or if it runs a release that does not describe its environment.
+--- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps.
+--- Returns nil if there is none, or if it runs a release that does not describe its environment.
 function preview.fetch_environment(name)
   return fetch_without_bundle(name).environment
 end
@@ -122,8 +127,8 @@ local function has_obstacle(reported, id)
   return false
 end
 
--- Returns true if all nodes that an obstacle names have reported it. A node that has not answered may be able
--- to run the work.
+-- Returns true if all nodes that an obstacle names have reported it. A node that has not answered
+-- may be able to run the work.
 local function is_unanimous(obstacle, obstacles)
   for _, node in ipairs(obstacle.nodes) do
     if not has_obstacle(obstacles[node] or {}, obstacle.id) then
@@ -133,7 +138,8 @@ local function is_unanimous(obstacle, obstacles)
   return true
 end
 
--- Returns a list of { path, jobs, nodes }, where `jobs` is a text that names the users of the program.
+-- Returns a list of { path, jobs, nodes }, where `jobs` is a text that names the users of the
+-- program.
 local function group_missing_programs(findings)
   local groups = {}
   local by_key = {}
@@ -183,8 +189,8 @@ local function report_conflicts(deployment, findings)
   local is_refused = {} -- by remedy, because one change of the settings can resolve many conflicts
   local exit_code
   for _, conflict in ipairs(findings.conflicts) do
-    -- If the running version already shares the name (is_held), the app must remain deployable. If both apps
-    -- can run despite the conflict (can_share), --trial 0 overrides the refusal.
+    -- If the running version already shares the name (is_held), the app must remain deployable. If
+    -- both apps can run despite the conflict (can_share), --trial 0 overrides the refusal.
     local is_allowed = conflict.is_held or (conflict.can_share and deployment.trial_ms == 0)
     if is_allowed and not is_warned[conflict.reason] then
       is_warned[conflict.reason] = true
@@ -198,8 +204,8 @@ local function report_conflicts(deployment, findings)
   return exit_code
 end
 
--- Reports the conflicting names, and then the work that no node may run, which is only a warning with
--- --trial 0. Returns an exit code if either prevents the deployment.
+-- Reports the conflicting names, and then the work that no node may run, which is only a warning
+-- with --trial 0. Returns an exit code if either prevents the deployment.
 local function report_obstacles(deployment, findings)
   local obstacles = findings.obstacles
   local is_reported = {}
@@ -223,8 +229,8 @@ local function report_obstacles(deployment, findings)
   return exit_code
 end
 
---- Exits if no node may run some work of the version, or if another app uses one of its names. Other errors
---- are left to the rollout.
+--- Exits if no node may run some work of the version, or if another app uses one of its names.
+--- Other errors are left to the rollout.
 ---@return preview.Findings
 function preview.require_nodes(deployment)
   local bundle = cli.from_msgpack(deployment.bundle)
@@ -236,8 +242,8 @@ function preview.require_nodes(deployment)
   return findings
 end
 
---- Returns the entries that a deployment would add and remove, and the version that it would replace. Returns
---- nothing if they are unknown.
+--- Returns the entries that a deployment would add and remove, and the version that it would
+--- replace. Returns nothing if they are unknown.
 function preview.list_added_and_removed(deployment, findings)
   local has_entries = work_changes.has_entries
   if not has_entries(findings.policy) and not has_entries(findings.checked_policy) then
@@ -291,7 +297,8 @@ local function has_fixed_change(old_config, new_config, policy)
   return false
 end
 
--- Returns what replacing the bundle `old` would do to the app. `old` has no path before the first deployment.
+-- Returns what replacing the bundle `old` would do to the app. `old` has no path before the first
+-- deployment.
 local function predict_effect(old, new, has_new_source, policy)
   -- Source code from release 0.4 cannot run, so in that case there is nothing to restart either.
   if not old.path or outdated.has_source(old) then
@@ -353,7 +360,8 @@ local function print_report(report)
   end
 end
 
--- Returns the encoded bundle of the current version, or nil. Exits if a different version is on trial.
+-- Returns the encoded bundle of the current version, or nil. Exits if a different version is on
+-- trial.
 local function fetch_current_bundle(deployment)
   local name = deployment.name
   local history =
@@ -394,8 +402,8 @@ end
 
 -- Sets `effect` and `work` of the report. `old` is the bundle of the current version.
 local function add_prediction(report, deployment, old, findings)
-  -- The bundle is decoded again, because mark_changed() modifies the settings, and report.config refers to
-  -- tables in the caller's copy.
+  -- The bundle is decoded again, because mark_changed() modifies the settings, and report.config
+  -- refers to tables in the caller's copy.
   local new = cli.from_msgpack(deployment.bundle)
   if report.changed then
     -- A reference whose value has changed on a node must count as a changed setting.
@@ -410,7 +418,8 @@ local function add_prediction(report, deployment, old, findings)
   report.work = work or mk.array {}
 end
 
---- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
+--- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects
+--- them.
 function preview.run(deployment)
   local name = deployment.name
   local new = cli.from_msgpack(deployment.bundle)

@@ -35,9 +35,10 @@ local function describe_failure(app)
   return ('app "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
 end
 
--- Reloads the contacted node. Returns the outcomes of its apps, and an error if the result lacks the deployed
--- apps. The reply to "reload" covers only local apps. For the deployed ones, "app_reloads" returns a
--- count of reloads and, when it is given that count, waits for the next reload.
+-- Reloads the contacted node. Returns the outcomes of its apps, and an error if the result lacks
+-- the deployed apps. The reply to "reload" covers only local apps. For the deployed ones,
+-- "app_reloads" returns a count of reloads and, when it is given that count, waits for the next
+-- reload.
 local function request_reload(flags)
   local before, count_err = cli.request "app_reloads"
   local reply = cli.decode(cli.call("reload", flags.force == true))
@@ -60,8 +61,9 @@ local function request_reload(flags)
   return reply, err
 end
 
--- Reloads the contacted node, whose ID is `id`, and adds its reply to `report`. Prints the reply, unless it
--- is part of a report for all nodes that reload_all() prints. Exits if the reload has failed for any app.
+-- Reloads the contacted node, whose ID is `id`, and adds its reply to `report`. Prints the reply,
+-- unless it is part of a report for all nodes that reload_all() prints. Exits if the reload has
+-- failed for any app.
 local function reload_node(id, flags, report)
   local reply, err = request_reload(flags)
   reply.node = id

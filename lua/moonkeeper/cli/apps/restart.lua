@@ -22,8 +22,8 @@ return function(args, flags)
         outcome.outcome = "failed"
         outcome.error = err.message
         exit_code = inspect.report(id, err, ("restart %s on"):format(app))
-        -- An app that cannot start again must not be taken down everywhere, so the other nodes are skipped.
-        -- An unreachable node says nothing about the app.
+        -- An app that cannot start again must not be taken down everywhere, so the other nodes are
+        -- skipped. An unreachable node says nothing about the app.
         skips_rest = err.code ~= "unreachable"
       else
         outcome.outcome = "restarted"

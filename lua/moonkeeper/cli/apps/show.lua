@@ -1,5 +1,5 @@
--- Prints a stored version of an app. Only the nodes resolve references to secrets, so a bundle contains none
--- of their values.
+-- Prints a stored version of an app. Only the nodes resolve references to secrets, so a bundle
+-- contains none of their values.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
@@ -9,7 +9,8 @@ local function sorted_keys(map)
   return differences.list_keys(map, {})
 end
 
--- Returns true if a key needs no brackets in a table constructor. Compiling it excludes Lua's keywords.
+-- Returns true if a key needs no brackets in a table constructor. Compiling it excludes Lua's
+-- keywords.
 local function is_identifier(key)
   return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil
 end
@@ -40,7 +41,8 @@ local function format_value(value, indent)
   return #lines == 0 and "{}" or ("{\n%s%s}"):format(table.concat(lines), indent)
 end
 
--- Prints one file with line numbers. Its path may omit the leading directory, which is the app's name.
+-- Prints one file with line numbers. Its path may omit the leading directory, which is the app's
+-- name.
 local function print_numbered(app, name, path)
   local text = app.files[path] or app.files[name .. "/" .. path]
   if not text then
@@ -59,8 +61,8 @@ local function print_numbered(app, name, path)
   end
 end
 
--- Prints the settings and all files of a version, or only `file` if that is given. `version` is a version
--- record of mk.apps.
+-- Prints the settings and all files of a version, or only `file` if that is given. `version` is a
+-- version record of mk.apps.
 return function(name, version, file)
   local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
   if file then

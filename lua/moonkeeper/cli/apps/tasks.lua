@@ -77,7 +77,8 @@ local function to_row(task)
   }
 end
 
--- Prints each distinct traceback once. Tasks that run only library code have no location, and are omitted.
+-- Prints each distinct traceback once. Tasks that run only library code have no location, and are
+-- omitted.
 local function print_tracebacks(tasks)
   local order = {}
   local names = {}

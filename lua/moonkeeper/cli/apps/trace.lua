@@ -1,16 +1,18 @@
--- moonkeeper apps trace: merges the recent actions of an app from all nodes. src/script/debug/trace.h defines
--- the records.
+-- moonkeeper apps trace: merges the recent actions of an app from all nodes.
+-- src/script/debug/trace.h defines the records.
 --
--- Frequent actions must not hide rare ones, so the limit of --lines applies to each group of similar actions.
--- The actions of a group have the same site and class. A site is a source line with its callers, node,
--- version and outcome. A class is the rough form of the subject, which is a key, URL, program or name.
+-- Frequent actions must not hide rare ones, so the limit of --lines applies to each group of
+-- similar actions. The actions of a group have the same site and class. A site is a source line
+-- with its callers, node, version and outcome. A class is the rough form of the subject, which is a
+-- key, URL, program or name.
 --
--- For example, if a line writes "order/17", "order/18" and "config", the first two subjects have the same
--- class. By default, the output has its latest 10 writes of orders and its latest 10 writes of "config".
+-- For example, if a line writes "order/17", "order/18" and "config", the first two subjects have
+-- the same class. By default, the output has its latest 10 writes of orders and its latest 10
+-- writes of "config".
 --
--- Each poll reads the new records of every member in pages, keeps the ones that the flags select, and
--- sorts them by time. The result is printed or, with --report, written as HTML. --follow repeats
--- the poll.
+-- Each poll reads the new records of every member in pages, keeps the ones that the flags select,
+-- and sorts them by time. The result is printed or, with --report, written as HTML. --follow
+-- repeats the poll.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -78,16 +80,17 @@ local function add_note(reader, format, ...)
   table.insert(reader.notes, format:format(...))
 end
 
--- ---- selecting -----------------------------------------------------------------------------------
+-- ---- selecting ----------------------------------------------------------------------------------
 
 local function is_failure(outcome)
   local is_good_http_status = outcome:find "^[123]%d%d$"
   return not IS_NORMAL[outcome] and not is_good_http_status
 end
 
--- Subjects have the same class if they agree in their first directory, and in whether they contain a digit.
--- A directory with a digit in its name is ignored. The class of "order/17" is "order/0", and the class of
--- "config" is empty.
+-- Subjects have the same class if they agree in their first directory, and in whether they contain
+-- a digit.
+-- A directory with a digit in its name is ignored. The class of "order/17" is "order/0", and the
+-- class of "config" is empty.
 local function classify_subject(subject)
   local directory = subject:match "^[^%d/]*/" or ""
   if subject:find "%d" then
@@ -156,8 +159,8 @@ local function is_earlier(a, b)
   return a.position < b.position
 end
 
--- Sorts a group, and returns a list of its latest `limit` items. The items do not arrive in order of time,
--- because a node restores its saved records while apps already add new ones.
+-- Sorts a group, and returns a list of its latest `limit` items. The items do not arrive in order
+-- of time, because a node restores its saved records while apps already add new ones.
 local function keep_latest(items, limit)
   table.sort(items, is_earlier)
   return table.move(items, math.max(1, #items - limit + 1), #items, 1, {})
@@ -174,7 +177,8 @@ local function add_action(batch, action, site)
   local items = batch.groups[key] or {}
   batch.count = batch.count + 1
   items[#items + 1] = { action = action, position = batch.count }
-  -- Trimming sorts the group, so it is put off until the group has twice as many actions as it keeps.
+  -- Trimming sorts the group, so it is put off until the group has twice as many actions as it
+  -- keeps.
   if #items // 2 >= batch.limit then
     items = keep_latest(items, batch.limit)
   end
@@ -206,7 +210,7 @@ local function sort_batch(batch)
   return list
 end
 
--- ---- reading -------------------------------------------------------------------------------------
+-- ---- reading ------------------------------------------------------------------------------------
 
 local function advance_cursor(cursor, page)
   if cursor.epoch and page.epoch ~= cursor.epoch then
@@ -224,7 +228,8 @@ local function add_pending(reader, batch, id, page)
   end
 end
 
--- Adds a member's new actions to the batch and advances the member's cursor. Returns an error or nil.
+-- Adds a member's new actions to the batch and advances the member's cursor. Returns an error or
+-- nil.
 local function read_member(reader, id, cursor, batch)
   local is_first_poll = not cursor.epoch
   local discarded_us
@@ -237,8 +242,8 @@ local function read_member(reader, id, cursor, batch)
       table.insert(batch.starts, { id = id, time_us = page.epoch })
     end
     advance_cursor(cursor, page)
-    -- After a restart, the member repeats the actions that it has saved. They have been read before, so only
-    -- the actions that end after the restart are added.
+    -- After a restart, the member repeats the actions that it has saved. They have been read
+    -- before, so only the actions that end after the restart are added.
     add_records(reader, batch, id, page.records, cursor.restarted_us or ANY_TIME_US)
     if #page.discarded > 0 then
       -- The element is { app, time of the latest record that the member has discarded }.
@@ -333,7 +338,7 @@ local function poll_for_report(reader, limit)
   return actions
 end
 
--- ---- output --------------------------------------------------------------------------------------
+-- ---- output -------------------------------------------------------------------------------------
 
 -- Lists the app's own lines. A line in a third-party library is shown only if it is the innermost.
 local function format_source(action)

@@ -1,6 +1,7 @@
--- Writes the page of `apps trace --report`. src/scenario/page/model.js defines its states and items.
--- The page is a timeline with one lane for each node. Its items are the app's actions and the cluster's
--- events, and the states show when a node was the leader, a follower or down.
+-- Writes the page of `apps trace --report`. src/scenario/page/model.js defines its states and
+-- items.
+-- The page is a timeline with one lane for each node. Its items are the app's actions and the
+-- cluster's events, and the states show when a node was the leader, a follower or down.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
@@ -16,9 +17,9 @@ local function fetch_events(add_note)
   return {}
 end
 
--- Returns the changes of the nodes' states, each as the array [time_us, lane, state, reason, term] that the
--- page expects. A change before the period is moved to its start, because it determines the node's state
--- at that time. moonkeeper/apps/history/README.md describes the events.
+-- Returns the changes of the nodes' states, each as the array [time_us, lane, state, reason, term]
+-- that the page expects. A change before the period is moved to its start, because it determines
+-- the node's state at that time. moonkeeper/apps/history/README.md describes the events.
 ---@param lanes trace_report.Lanes
 ---@param period trace_report.Period
 local function list_states(events, lanes, period)
@@ -59,8 +60,8 @@ local function list_states(events, lanes, period)
   return states
 end
 
--- Returns the period that the page shows. It extends to the last action, whose time comes from a node's
--- clock and can therefore be in this host's future.
+-- Returns the period that the page shows. It extends to the last action, whose time comes from a
+-- node's clock and can therefore be in this host's future.
 ---@return trace_report.Period
 local function find_period(reader, actions)
   local until_us = math.min(reader.until_ms, cli.now_ms()) * 1000

@@ -1,5 +1,6 @@
--- moonkeeper apps history, show, rollback and remove, which work on the versions that mk.apps stores. A
--- command that changes the current version succeeds only when all reachable nodes have applied the change.
+-- moonkeeper apps history, show, rollback and remove, which work on the versions that mk.apps
+-- stores. A command that changes the current version succeeds only when all reachable nodes have
+-- applied the change.
 --
 -- machines/apps.sm.lua describes the records of apps and versions.
 local cli = require "moonkeeper.cli"
@@ -25,8 +26,8 @@ local STYLES = { current = "good", accepted = "plain", trial = "warn", failed = 
 
 local versions = { OUTAGE_MS = OUTAGE_MS }
 
---- Sends a request to the mk.apps state machine and retries the request while the cluster is unavailable.
---- Returns the result as ordinary tables, or nil and an error.
+--- Sends a request to the mk.apps state machine and retries the request while the cluster is
+--- unavailable. Returns the result as ordinary tables, or nil and an error.
 ---@param outage_ms integer? Time limit. Default: an explicit --timeout, or else OUTAGE_MS.
 function versions.request(method, command, args, outage_ms)
   if not outage_ms then
@@ -122,8 +123,9 @@ function versions.require_applied(name, number, add_details)
   end
 end
 
--- Waits until the nodes have applied a rollback or removal, and prints its result. `add_details` is optional.
--- It runs after the summary and before the JSON output, so it may print lines or add to the result.
+-- Waits until the nodes have applied a rollback or removal, and prints its result. `add_details` is
+-- optional. It runs after the summary and before the JSON output, so it may print lines or add to
+-- the result.
 local function finish(name, result, summary, add_details)
   versions.require_applied(name, result.version, add_details)
   result.changed = not result.unchanged
@@ -169,10 +171,10 @@ function versions.show(args, flags)
   )
 end
 
--- Returns true if a rollback to the version `number` may select this version. Without a number, a rollback
--- only cancels the rollout in progress, if there is one, and otherwise selects the predecessor of the current
--- version. A removed app gets its last current version back. The history does not show which one that was, so
--- any accepted version may be it.
+-- Returns true if a rollback to the version `number` may select this version. Without a number, a
+-- rollback only cancels the rollout in progress, if there is one, and otherwise selects the
+-- predecessor of the current version. A removed app gets its last current version back. The history
+-- does not show which one that was, so any accepted version may be it.
 local function may_select(history, number, version)
   if version.state ~= "accepted" then
     return false
@@ -186,13 +188,14 @@ local function may_select(history, number, version)
   return not history.current or version.version == history.current.previous
 end
 
--- Exits if a version was written for an earlier API and cannot run (moonkeeper.deploy.outdated). After such a
--- rollback, the nodes would stop the running version, and then refuse to start this one.
+-- Exits if a version was written for an earlier API and cannot run (moonkeeper.deploy.outdated).
+-- After such a rollback, the nodes would stop the running version, and then refuse to start this
+-- one.
 local function refuse_outdated(name, version)
   local app =
     cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
-  -- Only a bundle from release 0.4 lacks this field. It can run only if it names a bundled script, and its
-  -- settings are still valid.
+  -- Only a bundle from release 0.4 lacks this field. It can run only if it names a bundled script,
+  -- and its settings are still valid.
   if app.api then
     return
   end
@@ -214,7 +217,8 @@ local function refuse_outdated(name, version)
   )
 end
 
--- Reports the work that a rollback has added and removed. `history` is the state before the rollback.
+-- Reports the work that a rollback has added and removed. `history` is the state before the
+-- rollback.
 local function report_work(name, history, result)
   local old = history.current
   local previous = old and old.version -- the version with which the user can undo the rollback
@@ -260,8 +264,8 @@ function versions.rollback(args)
   end
   local result =
     cli.check(versions.request("propose", "rollback", { name = name, version = number }))
-  -- Version 1 of the state machine does not report `unchanged`. A rollback must work without upgrading the
-  -- state machine, so the field is derived here.
+  -- Version 1 of the state machine does not report `unchanged`. A rollback must work without
+  -- upgrading the state machine, so the field is derived here.
   if former and former.version == number and not result.canceled then
     result.unchanged = true
   end
@@ -278,7 +282,8 @@ function versions.rollback(args)
   end)
 end
 
---- Warns about subscriptions left behind by a stopped app, because the subscription backlogs keep growing.
+--- Warns about subscriptions left behind by a stopped app, because the subscription backlogs keep
+--- growing.
 function versions.note_subscriptions(name)
   local subscriptions = cli.request_machine("query", "kv", "subscriptions")
   for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
@@ -317,7 +322,8 @@ function versions.remove(args, flags)
   end
   local result, err = versions.request("propose", "remove", request)
   if err and err.code == "rejected" and request.keep then
-    -- Version 1 of the state machine cannot keep the versions of a removed app, so it is upgraded first.
+    -- Version 1 of the state machine cannot keep the versions of a removed app, so it is upgraded
+    -- first.
     cli.check(versions.load_machine())
     result, err = versions.request("propose", "remove", request)
   end

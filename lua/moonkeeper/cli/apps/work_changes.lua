@@ -1,13 +1,15 @@
--- The effect of a change of versions on the entries of an app's work, such as its jobs. A dry run predicts
--- all effects, and `apps deploy` and `apps rollback` report the entries that they have added and removed.
+-- The effect of a change of versions on the entries of an app's work, such as its jobs. A dry run
+-- predicts all effects, and `apps deploy` and `apps rollback` report the entries that they have
+-- added and removed.
 --
--- The action on an entry is "start", "stop", "restart", "update" (in place) or "move" (only the fields that
--- select its nodes have changed).
+-- The action on an entry is "start", "stop", "restart", "update" (in place) or "move" (only the
+-- fields that select its nodes have changed).
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
 
--- The requests of fetch_for_rollback() together get --timeout divided by this, which is 1 s by default.
+-- The requests of fetch_for_rollback() together get --timeout divided by this, which is 1 s by
+-- default.
 local LOOKUP_DIVISOR = 5
 
 local work_changes = {}
@@ -32,7 +34,8 @@ function work_changes.has_entries(policy)
   return policy ~= nil and policy.setting ~= nil
 end
 
--- Follows the rules of moonkeeper.api.config.reconciler. Returns nil for an entry that is not affected.
+-- Follows the rules of moonkeeper.api.config.reconciler. Returns nil for an entry that is not
+-- affected.
 local function predict_action(old, new, effect, policy)
   if not old then
     return "start"
@@ -73,10 +76,10 @@ local function add_actions(work, old_entries, new_entries, effect, policy)
   end
 end
 
--- Returns the policy by which the entries of `version` are found, or an empty table. A version declares its
--- policy in its main chunk. The policy is therefore unknown while the version is not running, or if its check
--- has ended because the main chunk waited before that declaration. The other version's policy applies instead
--- only if it has the same script.
+-- Returns the policy by which the entries of `version` are found, or an empty table. A version
+-- declares its policy in its main chunk. The policy is therefore unknown while the version is not
+-- running, or if its check has ended because the main chunk waited before that declaration. The
+-- other version's policy applies instead only if it has the same script.
 local function choose_policy(version, other)
   if work_changes.has_entries(version.policy) then
     return version.policy
@@ -115,8 +118,8 @@ function work_changes.predict(old, new, effect)
   return work
 end
 
---- Like predict(), but returns only the added and the removed entries, which do not depend on the effect. The
---- removed ones come last, so that they do not scroll out of sight.
+--- Like predict(), but returns only the added and the removed entries, which do not depend on the
+--- effect. The removed ones come last, so that they do not scroll out of sight.
 function work_changes.list_added_and_removed(old, new)
   local all = work_changes.predict(old, new, "restart")
   if not all then
@@ -133,8 +136,8 @@ function work_changes.list_added_and_removed(old, new)
   return work
 end
 
---- Returns list_added_and_removed() for a rollback that the nodes have applied. Returns nil if a request
---- fails or takes too long.
+--- Returns list_added_and_removed() for a rollback that the nodes have applied. Returns nil if a
+--- request fails or takes too long.
 ---@param old table? Record of the version that was replaced.
 ---@param new table? Record of the current version.
 function work_changes.fetch_for_rollback(name, old, new)
@@ -160,9 +163,9 @@ function work_changes.fetch_for_rollback(name, old, new)
   if not old_app or not new_app then
     return nil
   end
-  -- app_check returns the policy of the running version, which is the new one, and the policy of the bundle
-  -- that it is given. The replaced version may be faulty, so it is given only if it has another script, and
-  -- thus may have another policy.
+  -- app_check returns the policy of the running version, which is the new one, and the policy of
+  -- the bundle that it is given. The replaced version may be faulty, so it is given only if it has
+  -- another script, and thus may have another policy.
   local checked = old_app.path == new_app.path and { config = {} } or old_app
   local LEADER <const> = nil
   local reply = ask("app_check", LEADER, name, cli.binary(cli.to_msgpack(checked)), limit_ms)
@@ -181,8 +184,8 @@ function work_changes.format(entry)
   return ("  %s %s"):format(entry.action, entry.name)
 end
 
---- Prints what a command has added and removed, unless the output is JSON. Also sets the fields `work` and
---- `undo` of the command's result.
+--- Prints what a command has added and removed, unless the output is JSON. Also sets the fields
+--- `work` and `undo` of the command's result.
 ---@param work work_changes.List?
 ---@param previous integer? The version that a rollback can restore.
 function work_changes.report(name, work, previous, result)

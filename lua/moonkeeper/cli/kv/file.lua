@@ -1,7 +1,7 @@
 -- The file of `kv export` and `kv import`: a JSON object that maps keys to values.
 --
--- What JSON cannot represent is written as an escape, which is a string that starts with "mk:". An escape
--- can stand for a key as well as for a value, and adds no level of nesting.
+-- What JSON cannot represent is written as an escape, which is a string that starts with "mk:". An
+-- escape can stand for a key as well as for a value, and adds no level of nesting.
 --
 --   mk:hex:00ff     a string that is not UTF-8
 --   mk:number:7     a number that is the key of a table; also nan, inf and -inf
@@ -33,7 +33,7 @@ local function is_nan(value)
   return value ~= value
 end
 
--- ---- writing -------------------------------------------------------------------------------------
+-- ---- writing ------------------------------------------------------------------------------------
 
 local function format_number(number)
   if is_nan(number) then
@@ -118,7 +118,7 @@ function file.print(each_entry)
   cli.write_data(is_empty and "{}\n" or "\n}\n")
 end
 
--- ---- reading -------------------------------------------------------------------------------------
+-- ---- reading ------------------------------------------------------------------------------------
 
 -- Each function returns the value of an escape, or nil if its text is malformed.
 local PARSERS = {}

@@ -1,5 +1,5 @@
--- moonkeeper kv export and kv import. An import writes only the differences between the file and the
--- cluster, so repeating it completes an interrupted one.
+-- moonkeeper kv export and kv import. An import writes only the differences between the file and
+-- the cluster, so repeating it completes an interrupted one.
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local file = require "moonkeeper.cli.kv.file"
@@ -28,8 +28,8 @@ local function starts_with(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
--- Returns UNRESERVED_OWN_PREFIXES, and the prefixes that the running bundled scripts publish in the node's
--- status. A user who may not read the status gets only the former.
+-- Returns UNRESERVED_OWN_PREFIXES, and the prefixes that the running bundled scripts publish in the
+-- node's status. A user who may not read the status gets only the former.
 local function fetch_own_prefixes()
   local prefixes = { table.unpack(UNRESERVED_OWN_PREFIXES) }
   local status, err = cli.request "status"
@@ -51,8 +51,8 @@ local function is_own_key(key, own_prefixes)
       return true
     end
   end
-  -- This function takes a prefix, so it would also accept a key that is merely the beginning of a reserved
-  -- prefix. The null byte prevents that, because no reserved prefix contains one.
+  -- This function takes a prefix, so it would also accept a key that is merely the beginning of a
+  -- reserved prefix. The null byte prevents that, because no reserved prefix contains one.
   return cli.overlaps_reserved_keys(key .. "\0")
 end
 
@@ -96,7 +96,7 @@ function transfer.export(args, flags)
   note_skipped(skipped)
 end
 
--- ---- planning an import --------------------------------------------------------------------------
+-- ---- planning an import -------------------------------------------------------------------------
 
 local function reject(code, key, problem)
   cli.fail(code, ("cannot import the key %s: %s"):format(cli.to_json(key), problem))
@@ -142,8 +142,9 @@ local function read_records(prefix)
   return records
 end
 
--- Returns a kv.Change. `record` is the key's present record, if it has one. The condition on its version
--- keeps the import from replacing a write, or a lease, that it has not seen. Version 0 means "absent".
+-- Returns a kv.Change. `record` is the key's present record, if it has one. The condition on its
+-- version keeps the import from replacing a write, or a lease, that it has not seen. Version 0
+-- means "absent".
 local function new_change(action, key, value, record)
   local op = {
     op = action == "delete" and "delete" or "set",
@@ -154,7 +155,8 @@ local function new_change(action, key, value, record)
   return { action = action, key = key, op = op, bytes = #cli.to_msgpack(op) }
 end
 
--- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys }.
+-- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys
+-- }.
 local function compare(values, records, prunes)
   local changes = {}
   local others = { unchanged = 0, skipped = {} }
@@ -210,8 +212,8 @@ local function check_siblings(prefix, values, records, changes)
   siblings.check("prune", prefix, keys)
 end
 
--- The largest value is written first, so that nothing has changed if the node refuses its size. Deletions are
--- last, so that an interruption cannot lose a value that moves to another key.
+-- The largest value is written first, so that nothing has changed if the node refuses its size.
+-- Deletions are last, so that an interruption cannot lose a value that moves to another key.
 local function is_written_before(a, b)
   local a_bytes = a.action == "delete" and 0 or a.bytes
   local b_bytes = b.action == "delete" and 0 or b.bytes
@@ -240,7 +242,7 @@ local function make_batches(changes)
   return batches
 end
 
--- ---- importing -----------------------------------------------------------------------------------
+-- ---- importing ----------------------------------------------------------------------------------
 
 ---@class kv.Progress
 ---@field is_atomic boolean True until the import turns out to need several transactions.
@@ -254,8 +256,8 @@ local function give_up_atomicity(progress)
   end
 end
 
--- A node decodes and authorizes both branches of a transaction, so a query can check writes in the branch
--- that is not taken. A query is not subject to limits.proposal_bytes, however.
+-- A node decodes and authorizes both branches of a transaction, so a query can check writes in the
+-- branch that is not taken. A query is not subject to limits.proposal_bytes, however.
 local function check_ops(ops)
   return cli.request_machine("query", "kv", "txn", { ops = mk.array {}, otherwise = ops })
 end
@@ -279,8 +281,8 @@ local function write_ops(ops, progress)
   return result, err
 end
 
--- Passes a batch to check_ops() or write_ops(), and exits on failure. Only the node knows its limits on the
--- size and the cost of a request, so a batch that exceeds them is halved.
+-- Passes a batch to check_ops() or write_ops(), and exits on failure. Only the node knows its
+-- limits on the size and the cost of a request, so a batch that exceeds them is halved.
 local function submit(send, ops, progress)
   local _, err = send(ops, progress)
   if not err then

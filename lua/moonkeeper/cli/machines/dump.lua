@@ -1,11 +1,11 @@
--- moonkeeper machines dump. The data can exceed the limits of a single value, so tables that are stored as
--- several entries are assembled and formatted here.
+-- moonkeeper machines dump. The data can exceed the limits of a single value, so tables that are
+-- stored as several entries are assembled and formatted here.
 local cli = require "moonkeeper.cli"
 
 local ATTEMPTS = 5
 
--- Returns a table under assembly. `keys` is in key order. Each of the `elements` is either JSON text or
--- another such table. `empty` is the JSON text to print if there are none.
+-- Returns a table under assembly. `keys` is in key order. Each of the `elements` is either JSON
+-- text or another such table. `empty` is the JSON text to print if there are none.
 local function new_table(empty)
   return { keys = {}, elements = {}, empty = empty or "{}" }
 end
@@ -18,8 +18,8 @@ local function put(parent, key, element)
   return element
 end
 
--- Adds an entry { keys, value, is_expanded }, where `keys` is the path from the root. The entry of an
--- expanded table only marks that table, whose elements follow as separate entries.
+-- Adds an entry { keys, value, is_expanded }, where `keys` is the path from the root. The entry of
+-- an expanded table only marks that table, whose elements follow as separate entries.
 local function add_entry(root, entry)
   local keys = entry[1]
   local json = cli.to_json(entry[2])
@@ -66,8 +66,8 @@ local function write_json(element, indent)
   io.write("\n", indent, has_keys and "}" or "]")
 end
 
--- Returns the data and whether it is consistent, which means that all pages have the same index. Without
--- --force, stops as soon as it is not.
+-- Returns the data and whether it is consistent, which means that all pages have the same index.
+-- Without --force, stops as soon as it is not.
 local function read_pages(name, flags)
   local root = new_table()
   local is_consistent = true

@@ -1,13 +1,13 @@
--- Moves the leadership and the singletons off a member before `moonkeeper members remove` removes it. A
--- removed node cannot revoke its leases, so its singletons would otherwise be down until they expire. It
--- cannot record the results of its runs either, so the command also waits for those.
+-- Moves the leadership and the singletons off a member before `moonkeeper members remove` removes
+-- it. A removed node cannot revoke its leases, so its singletons would otherwise be down until they
+-- expire. It cannot record the results of its runs either, so the command also waits for those.
 --
--- The member gets a drain record, which also keeps the work from returning before the removal. The record
--- names a lease that this command renews. If the command is interrupted or has removed the node that it was
--- using, the nodes delete the record; see apps.manager.removals.
+-- The member gets a drain record, which also keeps the work from returning before the removal. The
+-- record names a lease that this command renews. If the command is interrupted or has removed the
+-- node that it was using, the nodes delete the record; see apps.manager.removals.
 --
--- Only a service that fails to stop prevents the removal. No other failure may keep an operator from
--- repairing a cluster.
+-- Only a service that fails to stop prevents the removal. No other failure may keep an operator
+-- from repairing a cluster.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"
@@ -37,8 +37,8 @@ local function propose(command, args)
   return cli.request_machine("propose", "kv", command, args)
 end
 
--- Returns true if a majority of the other voters is online, according to the member's status. Otherwise, the
--- cluster refuses the removal, and no work should move.
+-- Returns true if a majority of the other voters is online, according to the member's status.
+-- Otherwise, the cluster refuses the removal, and no work should move.
 local function keeps_quorum(status)
   local is_offline = {}
   for _, peer in ipairs(status.peers) do
@@ -67,7 +67,8 @@ local function list_singletons(status)
   return singletons
 end
 
--- Returns the names of the work that the member has yet to hand over, and whether any of it is stopping.
+-- Returns the names of the work that the member has yet to hand over, and whether any of it is
+-- stopping.
 local function list_work(status)
   local work = {}
   local is_stopping = false
@@ -86,8 +87,8 @@ local function list_work(status)
   return work, is_stopping
 end
 
--- Returns whether the member has active runs, and whether all apps have answered the drain record of this
--- version. An app that has not may still start a run.
+-- Returns whether the member has active runs, and whether all apps have answered the drain record
+-- of this version. An app that has not may still start a run.
 local function find_runs(status, version)
   local has_runs = false
   local have_all_answered = true
@@ -105,15 +106,16 @@ local function find_runs(status, version)
   return has_runs, have_all_answered
 end
 
--- Writes the drain record, and grants the lease that it names. Returns its version, or nil and an error.
+-- Writes the drain record, and grants the lease that it names. Returns its version, or nil and an
+-- error.
 local function write_record(self)
   local item, err = cli.request_machine("query", "kv", "get", { key = self.key })
   if not item then
     return nil, err
   end
   item = cli.decode(item)
-  -- An operator's drain must outlast a removal that fails, so its record is written again without a lease. A
-  -- record that has a lease comes from an earlier removal.
+  -- An operator's drain must outlast a removal that fails, so its record is written again without a
+  -- lease. A record that has a lease comes from an earlier removal.
   local record = keys.read(item.value)
   local is_operators_drain = record and record.state and not record.lease
   if not is_operators_drain then
@@ -156,8 +158,9 @@ local function note_runs(self)
   cli.note(note:format(WAIT_MAX_MS // MINUTE_MS, self.id, self.id))
 end
 
--- Waits until the member has handed over `work` and finished its runs. Returns what remains of `work` at the
--- time limit. That limit is ACCEPT_MS, which starts again while work is ending, up to WAIT_MAX_MS in total.
+-- Waits until the member has handed over `work` and finished its runs. Returns what remains of
+-- `work` at the time limit. That limit is ACCEPT_MS, which starts again while work is ending, up to
+-- WAIT_MAX_MS in total.
 local function wait_for_work(self, work)
   local until_ms = cli.now_ms() + WAIT_MAX_MS
   control.wait(ACCEPT_MS, POLL_MS, function()
@@ -206,8 +209,9 @@ function Handover:run()
     return
   end
   local work = list_work(status)
-  -- An app reports its runs only in answer to a drain record, which has not been written yet. No app has
-  -- answered the highest version, so the result is true only if no app participates in drains.
+  -- An app reports its runs only in answer to a drain record, which has not been written yet. No
+  -- app has answered the highest version, so the result is true only if no app participates in
+  -- drains.
   local _, have_all_answered = find_runs(status, math.maxinteger)
   if #work == 0 and have_all_answered and not self.is_draining then
     return
@@ -238,7 +242,8 @@ function Handover:cancel()
   end
 end
 
---- Deletes the drain record of the removed member, which a new member of the same name would inherit.
+--- Deletes the drain record of the removed member, which a new member of the same name would
+--- inherit.
 function Handover:finish()
   if self.is_draining then
     cli.set_timeout_ms(CLEAR_MS)

@@ -1,5 +1,5 @@
--- The section of `moonkeeper status` that shows the states that operators have set, such as a drained node or
--- a paused job. `kinds` lists the cron jobs and task kinds (Queue.summarize).
+-- The section of `moonkeeper status` that shows the states that operators have set, such as a
+-- drained node or a paused job. `kinds` lists the cron jobs and task kinds (Queue.summarize).
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -22,11 +22,12 @@ local UNDO_COMMANDS = {
 
 local operator_states = {}
 
--- Returns the command that lifts the state of a record, or nil unless it is a known command with plain
--- operands. A user with only the permission "operate" can write any text into a record, and an administrator
--- may paste what is shown into a shell.
+-- Returns the command that lifts the state of a record, or nil unless it is a known command with
+-- plain operands. A user with only the permission "operate" can write any text into a record, and
+-- an administrator may paste what is shown into a shell.
 local function get_undo(record)
-  -- This removes a final --prefix or --queue with its value. Any other flag remains, and is refused below.
+  -- This removes a final --prefix or --queue with its value. Any other flag remains, and is refused
+  -- below.
   local command = tostring(record.undo):gsub(" %-%-(%l+) [%w_./:@-]+$", { prefix = "", queue = "" })
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
   if not UNDO_COMMANDS[verb] then
@@ -52,8 +53,8 @@ local function describe_pause(kind)
   return record
 end
 
--- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
--- a quorum.
+-- Returns the states that operators have set, sorted by subject. The read is local, so that it
+-- works without a quorum.
 function operator_states.list(cluster, kinds)
   local states = mk.array {}
   local records = control.list_applied(cluster, ALL_RECORDS) or {}

@@ -1,4 +1,5 @@
--- Certificates with the methods of LuaSec, luaossl and lua-resty-openssl that channel binding needs.
+-- Certificates with the methods of LuaSec, luaossl and lua-resty-openssl that channel binding
+-- needs.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 
@@ -25,7 +26,8 @@ end
 Certificate.to_PEM = Certificate.pem
 Certificate.get_signature_name = Certificate.getsignaturename
 
--- Like OpenSSL, accepts the name of a signature algorithm, such as "RSA-SHA256". The format "s" is binary.
+-- Like OpenSSL, accepts the name of a signature algorithm, such as "RSA-SHA256". The format "s" is
+-- binary.
 function Certificate:digest(algorithm, format)
   algorithm = (algorithm or "sha1"):lower()
   local digest = crypto.hash(algorithm:match "sha%d+" or algorithm, self.der)

@@ -4,7 +4,8 @@ local json = require "moonkeeper.api.json"
 local unsupported = require("moonkeeper.runtime.compat").unsupported
 
 local DEPTH_MAX = 100 -- This detects cycles. mk.json has a lower limit.
--- An array that is longer than SPARSE_SAFE may have at most SPARSE_RATIO positions for each of its values.
+-- An array that is longer than SPARSE_SAFE may have at most SPARSE_RATIO positions for each of its
+-- values.
 local SPARSE_RATIO = 2
 local SPARSE_SAFE = 10
 local ARRAY = getmetatable(core.array())

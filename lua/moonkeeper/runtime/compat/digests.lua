@@ -40,7 +40,8 @@ local function derive(opts)
   return crypto.pbkdf2((opts.md or "sha1"):lower(), opts.pass, opts.salt, opts.iter, opts.outlen)
 end
 
--- The only use of a connection in lua-resty-openssl that is supported: its certificate, for channel binding.
+-- The only use of a connection in lua-resty-openssl that is supported: its certificate, for channel
+-- binding.
 local function from_socket(tcp)
   return {
     get_peer_certificate = function()

@@ -1,4 +1,5 @@
--- LuaFileSystem would block the script thread, but Penlight requires it even to manipulate path names.
+-- LuaFileSystem would block the script thread, but Penlight requires it even to manipulate path
+-- names.
 return {
   lfs = require("moonkeeper.runtime.compat").unsupported(
     "lfs.",

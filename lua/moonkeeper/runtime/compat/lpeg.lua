@@ -1,11 +1,13 @@
--- LPeg 1.0 in Lua. A match can take exponential time, and the C library could not be preempted during it.
+-- LPeg 1.0 in Lua. A match can take exponential time, and the C library could not be preempted
+-- during it.
 --
--- A match has two phases. First, the patterns call each other and build a chain of captures. Captures are
--- immutable, so backtracking has nothing to undo. If the match succeeds, the captures are then evaluated to
--- values. The names of the functions and operators follow LPeg's manual.
+-- A match has two phases. First, the patterns call each other and build a chain of captures.
+-- Captures are immutable, so backtracking has nothing to undo. If the match succeeds, the captures
+-- are then evaluated to values. The names of the functions and operators follow LPeg's manual.
 --
 -- These parameters occur throughout:
---   m      The match: m.subject is the text, and m[1], m[2], ... are the extra arguments of lpeg.match.
+--   m      The match: m.subject is the text, and m[1], m[2], ... are the extra arguments of
+--          lpeg.match.
 --   i      The position in the text.
 --   last   The last capture so far, or nil.
 --   rules  The `run` functions of the enclosing grammar, by name.
@@ -55,7 +57,7 @@ end
 
 function lpeg.setmaxstack() end -- Only the app's memory and Lua's stack limit the backtracking.
 
--- ---- patterns ------------------------------------------------------------------------------------
+-- ---- patterns -----------------------------------------------------------------------------------
 
 local function new_grammar(definition)
   local rules = {}
@@ -73,8 +75,8 @@ local function new_grammar(definition)
   end)
 end
 
--- Converts any value to a pattern. A string matches itself, n matches any n bytes, and -n matches if
--- fewer than n remain. A boolean always or never matches, a table is a grammar, and a function
+-- Converts any value to a pattern. A string matches itself, n matches any n bytes, and -n matches
+-- if fewer than n remain. A boolean always or never matches, a table is a grammar, and a function
 -- decides during the match.
 local function P(value)
   local kind = type(value)
@@ -265,7 +267,7 @@ function Pattern.__pow(pattern, n)
   end)
 end
 
--- ---- evaluation of captures ----------------------------------------------------------------------
+-- ---- evaluation of captures ---------------------------------------------------------------------
 
 local function append(out, ...)
   local count = select("#", ...)
@@ -332,7 +334,8 @@ local function get_replacement(m, capture)
 end
 
 function lpeg.match(pattern, subject, init, ...)
-  local m = { subject = subject .. "", ... } -- The concatenation converts a number, and rejects nil.
+  -- The concatenation converts a number, and rejects nil.
+  local m = { subject = subject .. "", ... }
   init = init or 1
   local from
   if init > 0 then
@@ -352,9 +355,10 @@ function lpeg.match(pattern, subject, init, ...)
   return expand(values)
 end
 
--- ---- captures ------------------------------------------------------------------------------------
+-- ---- captures -----------------------------------------------------------------------------------
 
--- Returns a pattern that matches like `pattern`, and adds an lpeg.Capture with this `evaluate` and `name`.
+-- Returns a pattern that matches like `pattern`, and adds an lpeg.Capture with this `evaluate` and
+-- `name`.
 local function new_capture(pattern, evaluate, name)
   local run = P(pattern).run
   return new(function(m, i, last, rules)
@@ -478,11 +482,11 @@ function lpeg.Cf(pattern, fold)
   end)
 end
 
--- Calls decide(subject, position, values...) during the match. Its first result is false or nil to fail, true
--- to continue, or the position at which to continue. Its other results are captured.
+-- Calls decide(subject, position, values...) during the match. Its first result is false or nil to
+-- fail, true to continue, or the position at which to continue. Its other results are captured.
 function lpeg.Cmt(pattern, decide)
-  -- This capture only collects the nested ones for `decide`. It never joins the chain, so it needs no
-  -- `evaluate`.
+  -- This capture only collects the nested ones for `decide`. It never joins the chain, so it needs
+  -- no `evaluate`.
   local run = new_capture(pattern).run
   return new(function(m, i, last, rules)
     local to, capture = run(m, i, last, rules)
@@ -509,7 +513,8 @@ function lpeg.Cmt(pattern, decide)
   end)
 end
 
--- Lists the captures that %1 to %9 refer to. As in LPeg, those within a capture of lpeg.C count too.
+-- Lists the captures that %1 to %9 refer to. As in LPeg, those within a capture of lpeg.C count
+-- too.
 local function list_numbered(capture, list)
   for child in children(capture) do
     table.insert(list, child)
@@ -520,7 +525,8 @@ local function list_numbered(capture, list)
   return list
 end
 
--- By the type of the operand, a function that returns the values of the capture `pattern / operand`.
+-- By the type of the operand, a function that returns the values of the capture
+-- `pattern / operand`.
 local DIVISIONS = {}
 
 DIVISIONS["function"] = function(m, capture, fn)

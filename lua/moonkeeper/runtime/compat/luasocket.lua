@@ -1,12 +1,12 @@
--- The client side of LuaSocket and LuaSec, on top of mk.net. The functions have the arguments, results and
--- error strings of the originals, because libraries depend on them.
+-- The client side of LuaSocket and LuaSec, on top of mk.net. The functions have the arguments,
+-- results and error strings of the originals, because libraries depend on them.
 local core = require "moonkeeper.core"
 local certificate = require "moonkeeper.runtime.compat.certificate"
 local sockets = require "moonkeeper.runtime.compat.sockets"
 local unsupported = require("moonkeeper.runtime.compat").unsupported
 
--- A library with an event loop polls its socket with a tiny timeout. Only a receive can continue after a
--- timeout, so the other calls replace a timeout of up to POLL_MS_MAX with POLL_WAIT_MS.
+-- A library with an event loop polls its socket with a tiny timeout. Only a receive can continue
+-- after a timeout, so the other calls replace a timeout of up to POLL_MS_MAX with POLL_WAIT_MS.
 local POLL_MS_MAX = 10
 local POLL_WAIT_MS = 10000
 -- Base64 encodes each block of 3 bytes as 4 characters.
@@ -28,7 +28,7 @@ local function settimeout(self, seconds)
   return 1
 end
 
--- ---- sockets -------------------------------------------------------------------------------------
+-- ---- sockets ------------------------------------------------------------------------------------
 
 local Tcp, new_tcp = sockets.class("tcp", settimeout)
 local Udp, new_udp = sockets.class("udp", settimeout)
@@ -45,7 +45,8 @@ local function awaits_handshake(self)
   return self.tls and not self.is_secure
 end
 
--- Sends data:sub(from, to), and returns the index of the last byte that was sent. `from` can be negative.
+-- Sends data:sub(from, to), and returns the index of the last byte that was sent. `from` can be
+-- negative.
 function Tcp:send(data, from, to)
   local skipped = string.len(data) - #string.sub(data, from or 1)
   if awaits_handshake(self) then
@@ -58,7 +59,8 @@ function Tcp:send(data, from, to)
   return skipped + size
 end
 
--- The result begins with `prefix`. If the pattern is a number of bytes, that number includes the prefix.
+-- The result begins with `prefix`. If the pattern is a number of bytes, that number includes the
+-- prefix.
 function Tcp:receive(pattern, prefix)
   prefix = prefix or ""
   pattern = pattern or "*l"
@@ -76,14 +78,16 @@ function Tcp:receive(pattern, prefix)
   if not data then
     return nil, err, prefix .. partial
   end
-  -- LuaSocket reports "*a" at the end of the stream as an error, whereas mk.net returns an empty string.
+  -- LuaSocket reports "*a" at the end of the stream as an error, whereas mk.net returns an empty
+  -- string.
   if data == "" and not size and pattern:find "^%*?a" then
     return nil, "closed", prefix
   end
   return prefix .. data
 end
 
--- Clients shut down both directions and leave the rest to a finalizer, so that case closes the socket.
+-- Clients shut down both directions and leave the rest to a finalizer, so that case closes the
+-- socket.
 function Tcp:shutdown(direction)
   if direction == nil or direction == "both" then
     return self:close()
@@ -135,8 +139,9 @@ function socket.skip(count, ...)
   return select(count + 1, ...)
 end
 
--- LuaSocket's exceptions: a `try` function raises the error of a call that has returned nil and an error, and
--- socket.protect turns it into those results again. This metatable distinguishes it from other errors.
+-- LuaSocket's exceptions: a `try` function raises the error of a call that has returned nil and an
+-- error, and socket.protect turns it into those results again. This metatable distinguishes it from
+-- other errors.
 local Failure = {}
 
 function socket.newtry(finalize)
@@ -170,7 +175,7 @@ function socket.protect(fn)
   end
 end
 
--- ---- TLS -----------------------------------------------------------------------------------------
+-- ---- TLS ----------------------------------------------------------------------------------------
 
 local ssl = unsupported("ssl.", "loadcertificate")
 
@@ -220,7 +225,7 @@ function Tcp:dohandshake()
   return self.is_secure, err
 end
 
--- ---- encodings -----------------------------------------------------------------------------------
+-- ---- encodings ----------------------------------------------------------------------------------
 
 local url = unsupported(
   "socket.url.",
@@ -263,9 +268,9 @@ function url.parse(text, defaults)
   return parts
 end
 
--- Returns a filter as in LuaSocket's mime module. filter(data) converts all of `data`. filter(data, more)
--- joins both strings, converts only whole blocks, and also returns the remainder for the next call. The
--- characters that match the pattern `ignored` are dropped first.
+-- Returns a filter as in LuaSocket's mime module. filter(data) converts all of `data`. filter(data,
+-- more) joins both strings, converts only whole blocks, and also returns the remainder for the next
+-- call. The characters that match the pattern `ignored` are dropped first.
 local function new_filter(convert, block_size, ignored)
   return function(data, more)
     if not data then

@@ -7,7 +7,7 @@ local url = require "moonkeeper.api.url"
 
 local TIMEOUT_MS = 60000
 
--- ---- sockets -------------------------------------------------------------------------------------
+-- ---- sockets ------------------------------------------------------------------------------------
 
 -- A timeout that is nil or 0 selects the default.
 ---@param self compat.Socket
@@ -28,8 +28,8 @@ local _, new_udp = sockets.class("udp", settimeout, TIMEOUT_MS)
 unsupported("tcp:", "bind setclientcert", Tcp)
 Tcp.settimeouts = settimeouts
 
--- Some clients call this method whenever it exists. The version from unsupported() is therefore called only
--- if they pass a certificate.
+-- Some clients call this method whenever it exists. The version from unsupported() is therefore
+-- called only if they pass a certificate.
 local reject_certificate = Tcp.setclientcert
 function Tcp.setclientcert(_, certificate)
   if certificate then
@@ -67,7 +67,7 @@ function Tcp:sslhandshake(_, server_name, verify)
   return started and true, err
 end
 
--- ---- ngx -----------------------------------------------------------------------------------------
+-- ---- ngx ----------------------------------------------------------------------------------------
 
 -- Reading any dictionary of ngx.shared raises an error, because __index is an unsupported function.
 local SharedDictionaries = { __index = unsupported("ngx.", "shared").shared }
@@ -117,8 +117,8 @@ local function to_text(value)
   return (value or "") .. ""
 end
 
--- OpenResty has no sockets in this phase, so a library with several backends selects LuaSocket. That backend
--- can name its certificate files, whereas OpenResty takes them from nginx.conf.
+-- OpenResty has no sockets in this phase, so a library with several backends selects LuaSocket.
+-- That backend can name its certificate files, whereas OpenResty takes them from nginx.conf.
 function ngx.get_phase()
   return "init"
 end
@@ -185,14 +185,15 @@ function ngx.log(level, ...)
   core.log(LOG_LEVELS[level] or "error", table.concat(parts))
 end
 
--- ---- LuaJIT --------------------------------------------------------------------------------------
+-- ---- LuaJIT -------------------------------------------------------------------------------------
 
 local WORD_MASK <const> = 0xffffffff
 local SIGN_BIT <const> = 0x80000000
 local SHIFT_MASK <const> = 31
 local WORD_HEX_DIGITS <const> = 8
 
--- `bit` accepts any number, which it rounds and reduces to 32 bits, and returns signed 32-bit integers.
+-- `bit` accepts any number, which it rounds and reduces to 32 bits, and returns signed 32-bit
+-- integers.
 local function unsigned(x)
   local integer = math.tointeger(x) or math.floor(x % 2 ^ 32 + 0.5)
   return integer & WORD_MASK
@@ -239,7 +240,8 @@ function bit.rshift(x, n)
   return signed(unsigned(x) >> (n & SHIFT_MASK))
 end
 
--- Lua's shift is logical, but signed() has copied the sign into the upper 32 bits, from where it moves in.
+-- Lua's shift is logical, but signed() has copied the sign into the upper 32 bits, from where it
+-- moves in.
 function bit.arshift(x, n)
   return signed(signed(x) >> (n & SHIFT_MASK))
 end

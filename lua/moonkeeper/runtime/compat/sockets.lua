@@ -1,5 +1,6 @@
--- The parts that the sockets of LuaSocket and OpenResty have in common. Each of these sockets wraps one of
--- mk.net, which has a single timeout, so every call first selects the timeout for its kind of operation.
+-- The parts that the sockets of LuaSocket and OpenResty have in common. Each of these sockets wraps
+-- one of mk.net, which has a single timeout, so every call first selects the timeout for its kind
+-- of operation.
 local net = require "moonkeeper.api.net"
 
 local FOREVER_MS = (1 << 31) - 1 -- about 25 days, in place of an unlimited timeout
@@ -49,8 +50,9 @@ function sockets.call(self, kind, method, ...)
   return sockets.convert(self.socket[method](self.socket, ...))
 end
 
---- Returns a class with the common methods, and its constructor. The protocol is "tcp" or "udp". `settimeout`
---- is the method of that name, which differs between the libraries. `default_ms` applies until it is called.
+--- Returns a class with the common methods, and its constructor. The protocol is "tcp" or "udp".
+--- `settimeout` is the method of that name, which differs between the libraries. `default_ms`
+--- applies until it is called.
 function sockets.class(protocol, settimeout, default_ms)
   local Socket = { __name = protocol, settimeout = settimeout }
   Socket.__index = Socket
@@ -86,8 +88,8 @@ function sockets.class(protocol, settimeout, default_ms)
     if connected or err.code ~= "canceled" then
       return sockets.convert(connected, err)
     end
-    -- A socket of mk.net belongs to the task that created it, and fails with "canceled" once that task has
-    -- finished. The new one belongs to the caller.
+    -- A socket of mk.net belongs to the task that created it, and fails with "canceled" once that
+    -- task has finished. The new one belongs to the caller.
     self.socket = open()
     return sockets.call(self, "connect", "connect", host, self.port)
   end

@@ -54,8 +54,8 @@ end
 
 local format_value
 
--- Returns the text of each entry of a table, in key order. One key more than ENTRIES_MAX is collected, and
--- "..." takes its place.
+-- Returns the text of each entry of a table, in key order. One key more than ENTRIES_MAX is
+-- collected, and "..." takes its place.
 local function format_entries(state, value, depth)
   local keys = {}
   local entries = {}

@@ -1,6 +1,6 @@
--- Finds the local variables and the largest tables of a running app, by following references from Lua's
--- registry. The app keeps running and may be short of memory, so a search yields often and visits a bounded
--- number of objects. The variables of moonkeeper's own modules are not reported.
+-- Finds the local variables and the largest tables of a running app, by following references from
+-- Lua's registry. The app keeps running and may be short of memory, so a search yields often and
+-- visits a bounded number of objects. The variables of moonkeeper's own modules are not reported.
 --
 -- There are two breadth-first searches. Heap.scan() starts at the registry and records the upvalues
 -- and stack variables of the app's code. Heap:list_largest() starts at those variables, the globals
@@ -10,7 +10,8 @@ local format = require "moonkeeper.runtime.console.format"
 local names = require "moonkeeper.util.names"
 
 local OBJECTS_MAX = 30000 -- objects that the search for variables visits
--- That search stops adding tables earlier, to leave room for functions and tasks, which have the variables.
+-- That search stops adding tables earlier, to leave room for functions and tasks, which have the
+-- variables.
 local DATA_OBJECTS_MAX = OBJECTS_MAX // 2
 local TABLES_MAX = OBJECTS_MAX // 4 -- candidates for the largest table
 local CHILDREN_MAX = 500 -- entries that are followed in each table
@@ -61,10 +62,10 @@ function Heap:sample(t, visit)
   end
 end
 
--- ---- variables -----------------------------------------------------------------------------------
+-- ---- variables ----------------------------------------------------------------------------------
 
--- Records a variable of the function that the debug information `info` describes. Lua's own slots, such as
--- "(for state)", have no valid name and are skipped.
+-- Records a variable of the function that the debug information `info` describes. Lua's own slots,
+-- such as "(for state)", have no valid name and are skipped.
 function Heap:add_variable(variable, info, line)
   if variable.name == "_ENV" or not format.is_name(variable.name) then
     return
@@ -188,8 +189,9 @@ function Heap:write(variable, value)
   self.inspector.setupvalue(variable.fn, variable.index, value)
 end
 
--- Returns the variables with a name at a place, which is nil, a file or FILE:LINE. An upvalue also appears on
--- the stack for as long as the function that declares it is running, so upvalues take precedence.
+-- Returns the variables with a name at a place, which is nil, a file or FILE:LINE. An upvalue also
+-- appears on the stack for as long as the function that declares it is running, so upvalues take
+-- precedence.
 function Heap:match(name, place)
   local upvalues = {}
   local others = {}
@@ -201,7 +203,8 @@ function Heap:match(name, place)
   return upvalues[1] and upvalues or others
 end
 
---- Returns a variable, or raises an error. Unless `must_be_unique`, variables with equal values count as one.
+--- Returns a variable, or raises an error. Unless `must_be_unique`, variables with equal values
+--- count as one.
 function Heap:select_variable(name, place, must_be_unique)
   local matches = self:match(name, place)
   local first = matches[1]
@@ -232,9 +235,10 @@ function Heap:list_variables(place)
   return list
 end
 
--- ---- tables --------------------------------------------------------------------------------------
+-- ---- tables -------------------------------------------------------------------------------------
 
--- The result is approximate if the app changes the table meanwhile, which can also make `next` fail.
+-- The result is approximate if the app changes the table meanwhile, which can also make `next`
+-- fail.
 function Heap:count_entries(t)
   local count = 0
   pcall(function()
@@ -338,8 +342,8 @@ local function add_uses(uses, path, text, name)
   core.checkpoint()
 end
 
--- A local variable is visible only in its own file. Other names are also looked for in the rest of the app,
--- except in third-party libraries.
+-- A local variable is visible only in its own file. Other names are also looked for in the rest of
+-- the app, except in third-party libraries.
 local function may_use(path, entry)
   if path == entry.file then
     return true
@@ -348,7 +352,8 @@ local function may_use(path, entry)
   return not is_local and not path:find "lua_modules/"
 end
 
--- Returns the source lines that mention the table or, if its key is data, the nearest enclosing table.
+-- Returns the source lines that mention the table or, if its key is data, the nearest enclosing
+-- table.
 local function find_uses(entry, files)
   local uses = {}
   while entry and not uses[1] do

@@ -1,5 +1,6 @@
--- The warnings that depend on where a call is made: in a hook of the leader, in exclusive work, in a loop or
--- after a wait. They follow the calls of the file's own functions, but not the functions of other modules.
+-- The warnings that depend on where a call is made: in a hook of the leader, in exclusive work, in
+-- a loop or after a wait. They follow the calls of the file's own functions, but not the functions
+-- of other modules.
 local core = require "moonkeeper.core"
 local operators = require "moonkeeper.runtime.lint.operators"
 local signatures = require "moonkeeper.runtime.lint.signatures"
@@ -21,8 +22,9 @@ local SHORT_INTERVAL = "the interval is only %g ms; times are in milliseconds, s
 local LATE_HOOK = "a hook that a task registers after a wait misses an earlier %s event; pass replay = true, "
   .. "or replay = false if this is intended"
 
--- The functions that run a callback, which is their argument at `position`. By default, the callback starts
--- at once, the caller waits for it, and its timers have the same owner as the caller's. The exceptions are:
+-- The functions that run a callback, which is their argument at `position`. By default, the
+-- callback starts at once, the caller waits for it, and its timers have the same owner as the
+-- caller's. The exceptions are:
 --   is_task      The caller does not wait for it.
 --   is_timer     It starts later.
 --   is_daemon    Its timers belong to the app.
@@ -103,14 +105,16 @@ end
 
 -- Searching ---------------------------------------------------------------------------------------
 
--- Returns the calls in a function's body. Each step of a search passes through here, so it may also yield.
+-- Returns the calls in a function's body. Each step of a search passes through here, so it may also
+-- yield.
 local function list_calls(fn)
   core.reset_budget()
   return fn and fn.calls or {}
 end
 
--- Returns is_new(fn, flag, other_flag), which is true only on the first call with these arguments. A search
--- uses it to visit a function once in each of its states, even if the function is recursive.
+-- Returns is_new(fn, flag, other_flag), which is true only on the first call with these arguments.
+-- A search uses it to visit a function once in each of its states, even if the function is
+-- recursive.
 local function new_visits()
   local seen = {}
   return function(fn, flag, other_flag)
@@ -208,7 +212,8 @@ local function describe_endless_work(call)
   end
 end
 
--- Returns true if the script drops the result of a call, so that it cannot cancel what the call has started.
+-- Returns true if the script drops the result of a call, so that it cannot cancel what the call has
+-- started.
 local function is_unused(call)
   return call.is_discarded or (call.variable and call.variable.uses == 0)
 end
@@ -223,8 +228,9 @@ local function is_returned(fn, call)
 end
 
 -- Warns about the endless work that a hook starts on the leader without keeping the handle. Unless
--- `is_leader_only`, the event also occurs on other nodes, and only the calls behind a test for the leadership
--- count. A handle that a function returns is lost if its caller discards it, as the caller of a hook does.
+-- `is_leader_only`, the event also occurs on other nodes, and only the calls behind a test for the
+-- leadership count. A handle that a function returns is lost if its caller discards it, as the
+-- caller of a hook does.
 local function check_hook(hook, is_leader_only, warn)
   local is_new = new_visits()
   local function visit(fn, is_on_leader, is_result_discarded)
@@ -313,8 +319,8 @@ local function can_wait(call)
   return false
 end
 
--- Warns about the hooks for LEADER_EVENTS that a task's function registers after it may have waited. The
--- callback of a timer has waited from its start. `is_new` is a result of new_visits().
+-- Warns about the hooks for LEADER_EVENTS that a task's function registers after it may have
+-- waited. The callback of a timer has waited from its start. `is_new` is a result of new_visits().
 local function check_task(fn, has_waited, is_new, warn)
   if not fn or not is_new(fn, has_waited) then
     return

@@ -15,9 +15,9 @@ local TESTS = { ["not"] = true, ["and"] = true, ["=="] = true, ["~="] = true }
 
 local defaults = {}
 
---- Returns the lint.Get of a call's result, or nil. A function that only returns the result of mk.kv.get
---- is treated like mk.kv.get, and tonumber passes on its argument's lint.Get. A new lint.Get is also stored
---- in the call's field `get`.
+--- Returns the lint.Get of a call's result, or nil. A function that only returns the result of
+--- mk.kv.get is treated like mk.kv.get, and tonumber passes on its argument's lint.Get. A new
+--- lint.Get is also stored in the call's field `get`.
 ---@param call lint.Call
 function defaults.describe_result(call)
   if call.path == "tonumber" then
@@ -41,9 +41,9 @@ function defaults.test(value)
   end
 end
 
---- Receives an operator, and adds `get` and `defaulted` to the result of `and` and `or`. Whether an `or`
---- supplies a default is not known yet, because the whole expression may turn out to be a condition. The
---- result therefore lists the defaults within it, so that test() can take them back.
+--- Receives an operator, and adds `get` and `defaulted` to the result of `and` and `or`. Whether an
+--- `or` supplies a default is not known yet, because the whole expression may turn out to be a
+--- condition. The result therefore lists the defaults within it, so that test() can take them back.
 function defaults.operate(operator, left, right, result)
   if TESTS[operator] then
     defaults.test(left)

@@ -63,9 +63,9 @@ local function skip_number(text, at)
   return at
 end
 
--- Reads the first token at or after `at`. Returns its kind, its position, the position after it and its
--- value. The kind is "name", "string", "number", "eof", or the keyword or operator itself. Only names,
--- numbers and quoted strings without escape sequences have a value.
+-- Reads the first token at or after `at`. Returns its kind, its position, the position after it and
+-- its value. The kind is "name", "string", "number", "eof", or the keyword or operator itself. Only
+-- names, numbers and quoted strings without escape sequences have a value.
 return function(text, at)
   at = skip_space_and_comments(text, at)
   local word = text:match("^[%a_][%w_]*", at)

@@ -1,5 +1,5 @@
--- Evaluates operators for the strict check, as far as its warnings need their results: arithmetic on
--- constants, and conditions that show that this node is the leader.
+-- Evaluates operators for the strict check, as far as its warnings need their results: arithmetic
+-- on constants, and conditions that show that this node is the leader.
 --
 -- In addition to the values of lint/walker.lua, there are:
 --   { leader, follower }  a condition, with its truth on the leader and on any other node, each nil
@@ -161,8 +161,8 @@ function operators.index(value, name)
   elseif value.status_call then
     return { name = name, status = value.status_call }
   end
-  -- Only a number or a function, which has `returns`, is followed. Other values, such as a table of options,
-  -- could be changed through any mention of the outer table.
+  -- Only a number or a function, which has `returns`, is followed. Other values, such as a table of
+  -- options, could be changed through any mention of the outer table.
   local field = operators.find_key(value, name)
   if field and (field.number or field.returns) then
     return field

@@ -2,7 +2,8 @@
 -- functions, and the responses of routes. Such a field is nil or is ignored, so it never causes an
 -- error.
 --
--- The result of mk.config.declare is a lint.Record with the field `schema`, which is the call's argument.
+-- The result of mk.config.declare is a lint.Record with the field `schema`, which is the call's
+-- argument.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local operators = require "moonkeeper.runtime.lint.operators"
@@ -23,8 +24,8 @@ local LIST_AS_RECORD = "this function receives a list of %s, which has no field 
 
 local records = {}
 
---- Returns a lint.Record for the result of a call if its fields are known, or nil. Also stores it in the
---- call's field `record`.
+--- Returns a lint.Record for the result of a call if its fields are known, or nil. Also stores it
+--- in the call's field `record`.
 ---@param call lint.Call
 function records.describe_result(call, signature)
   if signature.result_fields then
@@ -47,12 +48,12 @@ local function suggest(name, known)
   return names.suggest(names.nearest(name, known), known)
 end
 
--- Returns the reads of fields that are not in `known`. The script may add a field itself, directly or in a
--- function that receives the record.
+-- Returns the reads of fields that are not in `known`. The script may add a field itself, directly
+-- or in a function that receives the record.
 local function list_unknown_reads(record, known, assigned_fields)
   core.reset_budget()
-  -- A mention that is not a field access may pass the record to a function. A nested table, whose record has
-  -- a `name`, gets a new record for each access, so its other mentions are unknown.
+  -- A mention that is not a field access may pass the record to a function. A nested table, whose
+  -- record has a `name`, gets a new record for each access, so its other mentions are unknown.
   local is_passed_on = record.name or record.uses > #record.reads
   local is_added = {}
   for _, read in ipairs(record.reads) do
@@ -170,8 +171,8 @@ end
 
 -- Settings ----------------------------------------------------------------------------------------
 
--- Returns the names that a schema declares, or nil if they are unknown. A second mention of the schema's
--- variable could add a name.
+-- Returns the names that a schema declares, or nil if they are unknown. A second mention of the
+-- schema's variable could add a name.
 local function list_declared(schema)
   if not schema or not schema.keys or schema.has_other_keys or schema.uses > 1 then
     return nil
@@ -184,7 +185,8 @@ local function list_declared(schema)
   return declared
 end
 
--- Returns the schema in the `fields` of a setting's rule, or nil. A second use of the rule could change it.
+-- Returns the schema in the `fields` of a setting's rule, or nil. A second use of the rule could
+-- change it.
 local function find_nested_schema(schema, name)
   local rule = find_key(schema, name)
   if rule and rule.keys and rule.uses <= 1 then
@@ -198,8 +200,8 @@ local function warn_undeclared(file, at, prefix, name, declared)
   file.warn(at, UNDECLARED_SETTING:format(prefix .. name, advice))
 end
 
--- Checks the settings that are read from a record, and from the tables within it. `prefix` is the record's
--- path in messages, such as "limits.".
+-- Checks the settings that are read from a record, and from the tables within it. `prefix` is the
+-- record's path in messages, such as "limits.".
 local function check_settings(file, record, schema, prefix)
   local declared = list_declared(schema)
   if not declared then

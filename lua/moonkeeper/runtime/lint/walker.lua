@@ -1,22 +1,26 @@
--- Walks the syntax of a Lua file (Lua 5.4 manual, section 9) and follows values through variables. The text
--- must already be known to compile. No tree is built, so large files need little memory.
+-- Walks the syntax of a Lua file (Lua 5.4 manual, section 9) and follows values through variables.
+-- The text must already be known to compile. No tree is built, so large files need little memory.
 --
--- A value is a table that holds what is known about an expression. The walker creates these values, and
--- the rules create all others:
+-- A value is a table that holds what is known about an expression. The walker creates these values,
+-- and the rules create all others:
 --   { at, string }  a string literal, where `at` is its byte offset in the text
 --   { number }      a numeral
 --   { boolean }     true or false
 --   { is_nil }      nil
 --   lint.Table      a table constructor
---   lint.Function   a function, which can also be a global variable or a field that is assigned once
+--   lint.Function   a function, which can also be a global variable or a field that is assigned
+--                   once
 --   lint.Record     the first parameter of a function, or a field of another record
 --   UNKNOWN         anything else
 --
--- If a value has the field `uses`, the walker counts in it the mentions of variables with that value.
--- In `local a, b = f()`, `b` has the value in the field `second` of the call's value, if there is one.
+-- If a value has the field `uses`, the walker counts in it the mentions of variables with that
+-- value.
+-- In `local a, b = f()`, `b` has the value in the field `second` of the call's value, if there is
+-- one.
 --
--- A use of a variable can precede an assignment to it in the text, and yet run after it. A caller that needs
--- exact values therefore walks a file twice, and gives the second walk the assignments that the first found.
+-- A use of a variable can precede an assignment to it in the text, and yet run after it. A caller
+-- that needs exact values therefore walks a file twice, and gives the second walk the assignments
+-- that the first found.
 --
 -- A method that is named after a part of the grammar consumes that part.
 --
@@ -87,9 +91,9 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field condition table The value of the conditions under which the function reaches this point.
 ---@field is_conditional boolean? True inside a branch or a loop of that function.
 
---- Identifies a variable or one of its fields in every walk of a file. The key of a local variable is the
---- position of its declaration, the key of a global variable is its name, and the key of a field is
---- "KEY.FIELD".
+--- Identifies a variable or one of its fields in every walk of a file. The key of a local variable
+--- is the position of its declaration, the key of a global variable is its name, and the key of a
+--- field is "KEY.FIELD".
 ---@alias lint.Key integer|string
 
 ---@class lint.Assignments The targets of the assignments in a file.
@@ -229,8 +233,8 @@ local function new_function(at)
   return { at = at, returns = {}, loops = {}, uses = 0, parameter = { uses = 0, reads = {} } }
 end
 
--- Returns the function that is the only value assigned to a target, or nil. The target then acts like a
--- constant, so the rules decide what is known about it as they do for a declaration.
+-- Returns the function that is the only value assigned to a target, or nil. The target then acts
+-- like a constant, so the rules decide what is known about it as they do for a declaration.
 ---@param key lint.Key?
 function Walker:find_function(key)
   local at = self.assigned.functions[key]
@@ -325,8 +329,8 @@ function Walker:call(callee, is_method)
   return self.rules.close_call(callee, arguments, at, self.scope) or UNKNOWN
 end
 
---- The target that an assignment to an expression would change. The walker learns only from the token after
---- the expression whether it is assigned.
+--- The target that an assignment to an expression would change. The walker learns only from the
+--- token after the expression whether it is assigned.
 ---@class lint.Target
 ---@field key lint.Key? Absent unless the expression is a name, optionally followed by names of fields.
 ---@field is_variable boolean? True if it is only a name.
@@ -367,7 +371,8 @@ function Walker:field(owner, owner_target)
     table.insert(owner.reads, target.read)
   end
   local value = self:find_function(target.key)
-  -- If the file assigns to a field of this name, the rules cannot know its value, or that it is missing.
+  -- If the file assigns to a field of this name, the rules cannot know its value, or that it is
+  -- missing.
   if not value and not self.assigned.fields[name] then
     value = self.rules.index(owner, name, at, is_method)
   end
@@ -432,8 +437,8 @@ function Walker:assume(value, is_true)
 end
 
 -- `parameters` is passed on to operand().
--- Stops at the first binary operator whose precedence is `limit` or lower. The operators .. and ^ are
--- treated as left-associative, because no rule evaluates them.
+-- Stops at the first binary operator whose precedence is `limit` or lower. The operators .. and ^
+-- are treated as left-associative, because no rule evaluates them.
 function Walker:expression(parameters, limit)
   local value
   local operator = self.kind
@@ -532,8 +537,8 @@ function Walker:set_exit(name, is_exit)
   end
 end
 
--- Reads the names that `local` or `for` declares, and the expressions after them. The third result is true
--- if they follow `in`.
+-- Reads the names that `local` or `for` declares, and the expressions after them. The third result
+-- is true if they follow `in`.
 function Walker:declaration()
   local variables = {}
   repeat
@@ -702,8 +707,8 @@ function Walker:block()
   return has_jumped
 end
 
--- Walks `text` and returns the targets of its assignments. Pass the result of one walk as `assigned` to the
--- next, so that the values of those targets are correct.
+-- Walks `text` and returns the targets of its assignments. Pass the result of one walk as
+-- `assigned` to the next, so that the values of those targets are correct.
 ---@param rules lint.Rules
 ---@param assigned lint.Assignments?
 ---@return lint.Assignments

@@ -1,14 +1,14 @@
--- Hands a singleton (`self`) over to another node after an operator has requested a move or a drain. The
--- holder releases the singleton only once another node is ready to take it.
+-- Hands a singleton (`self`) over to another node after an operator has requested a move or a
+-- drain. The holder releases the singleton only once another node is ready to take it.
 --
--- A release cannot be undone. Work whose stop can fail therefore *guards* its handovers, including those for
--- `prefer`: it stops before the release, and the tenure continues if that fails. A guarded handover
--- has three steps:
+-- A release cannot be undone. Work whose stop can fail therefore *guards* its handovers, including
+-- those for `prefer`: it stops before the release, and the tenure continues if that fails. A
+-- guarded handover has three steps:
 --
---   1. The requester calls phase.begin_handover(). For a move or a drain, the requester is the task that runs
---      serve_requests(). For `prefer`, it is state.update().
---   2. The work's task in guard() stops the work. It then either releases the singleton, or records the
---      reason in `held.stop_failure`. In both cases, it calls phase.end_handover().
+--   1. The requester calls phase.begin_handover(). For a move or a drain, the requester is the task
+--      that runs serve_requests(). For `prefer`, it is state.update().
+--   2. The work's task in guard() stops the work. It then either releases the singleton, or records
+--      the reason in `held.stop_failure`. In both cases, it calls phase.end_handover().
 --   3. serve_requests() waits for that call. If the tenure continues, it forgets the successor.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
@@ -31,8 +31,9 @@ local MOVE_MS = 3000 -- time for the target of a move to confirm that it is read
 
 local handovers = {}
 
--- Runs in a task of the work until that task is canceled. Calls stop() for each handover, and releases the
--- singleton if the result is true. Otherwise, stop() returns nil and the reason, and must restart the work.
+-- Runs in a task of the work until that task is canceled. Calls stop() for each handover, and
+-- releases the singleton if the result is true. Otherwise, stop() returns nil and the reason, and
+-- must restart the work.
 function handovers.guard(held, stop)
   local self = held.singleton
   local _ <close> = setmetatable({}, {
@@ -63,11 +64,12 @@ function handovers.guard(held, stop)
   end
 end
 
--- Releases the singleton, unless its work is guarded and fails to stop. Returns once that is decided. The
--- optional `successor` gets a reservation.
+-- Releases the singleton, unless its work is guarded and fails to stop. Returns once that is
+-- decided. The optional `successor` gets a reservation.
 ---@param handover singleton.Handover
 local function attempt_handover(self, held, handover, successor)
-  -- A restart that has begun during the search for a successor has named this node, and must keep it.
+  -- A restart that has begun during the search for a successor has named this node, and must keep
+  -- it.
   if phase.is_ending(held) then
     return
   end
@@ -85,7 +87,8 @@ local function attempt_handover(self, held, handover, successor)
   end
 end
 
--- Returns the node that a move request names or, if it names none, the best one. That node must be ready.
+-- Returns the node that a move request names or, if it names none, the best one. That node must be
+-- ready.
 local function find_target(self, request)
   if not request.node then
     -- The maximal log index admits a node no matter when the work has failed there.
@@ -94,9 +97,9 @@ local function find_target(self, request)
   return rivals.can_take(self, request.node) and request.node or nil
 end
 
--- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not have seen
--- the end of its drain yet. A request is tried only briefly, because the operator is waiting for the outcome
--- and must not be surprised by a move at some later time.
+-- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not
+-- have seen the end of its drain yet. A request is tried only briefly, because the operator is
+-- waiting for the outcome and must not be surprised by a move at some later time.
 local function move(self, held, request, version)
   local until_ms = core.now_ms() + MOVE_MS
   local node = find_target(self, request)
@@ -151,7 +154,8 @@ function handovers.serve_requests(self, held)
     if phase.is_ending(held) then
       return
     end
-    -- The log index of the drain command. A node on which the work has failed since is no successor.
+    -- The log index of the drain command. A node on which the work has failed since is no
+    -- successor.
     local drain_version = nodes.drain_version()
     if is_move_requested() then
       handled = self.move_request

@@ -1,18 +1,19 @@
 -- Records how a tenure (`held`) of a singleton (`self`) ended, and decides which node comes next.
 --
--- A tenure has *failed* if its work has ended with an error, or if the health check has failed right after
--- its start. singleton.failures records both cases. Only an error causes a backoff, because a node that
--- fails the check does not compete anyway.
+-- A tenure has *failed* if its work has ended with an error, or if the health check has failed
+-- right after its start. singleton.failures records both cases. Only an error causes a backoff,
+-- because a node that fails the check does not compete anyway.
 --
 --   ending                    reservation                                    pause of this node
---   error                     this node if retried, or else the predecessor  backoff, unless retried
+--   error                     this node if retried, or else the predecessor  backoff, unless
+--                                                                            retried
 --   check fails at the start  the predecessor                                none
 --   move, restart, resign()   the successor, if one was named                `pause_ms`, if set
 --   deployment                this node                                      none
 --   loss of the lease         none                                           none
 --
--- For a restart, a deployment or a shutdown, the tenure must end even if the work fails to stop. Such work
--- can *keep* the singleton for this node's next tenure; see keep().
+-- For a restart, a deployment or a shutdown, the tenure must end even if the work fails to stop.
+-- Such work can *keep* the singleton for this node's next tenure; see keep().
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -26,7 +27,8 @@ local stability = require "moonkeeper.work.stability"
 local starts = require "moonkeeper.singleton.starts"
 local state = require "moonkeeper.singleton.candidate.state"
 
---- The fields of a tenure that concern its end. The code that ends the tenure may set the first two.
+--- The fields of a tenure that concern its end. The code that ends the tenure may set the first
+--- two.
 ---@class outcome.Fields
 ---@field successor { node: string, moved_by: string? }? Node to reserve the singleton for.
 ---@field pause_ms integer? Time for which this node does not compete after a resignation or a restart.
@@ -42,7 +44,7 @@ local outcome = {}
 
 local me = core.info().id
 
--- ---- failures ------------------------------------------------------------------------------------
+-- ---- failures -----------------------------------------------------------------------------------
 
 -- Returns the node on which the work was up before this tenure, if the work can return there.
 local function find_predecessor(self, held)
@@ -105,7 +107,8 @@ local function reserve_after_failure(self, held)
   end
 end
 
--- Sets the verdict and acts on it if the tenure has failed. Does nothing if there already is a verdict.
+-- Sets the verdict and acts on it if the tenure has failed. Does nothing if there already is a
+-- verdict.
 local function judge(self, held)
   if held.verdict then
     return
@@ -131,11 +134,11 @@ local function judge(self, held)
   reserve_after_failure(self, held)
 end
 
--- ---- the release ---------------------------------------------------------------------------------
+-- ---- the release --------------------------------------------------------------------------------
 
 -- Called by work that is stopping. If the stop is for a restart, a deployment or a shutdown, calls
--- find_remains(), which describes what the work has failed to undo or returns nil. Returns that result if it
--- has reserved the singleton for this node because of it.
+-- find_remains(), which describes what the work has failed to undo or returns nil. Returns that
+-- result if it has reserved the singleton for this node because of it.
 function outcome.keep(held, find_remains)
   local self = held.singleton
   local is_restart = held.successor and held.successor.node == me
@@ -155,8 +158,8 @@ function outcome.keep(held, find_remains)
   return held.is_kept and remains or nil
 end
 
--- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
--- whether the singleton has been removed, and must not take it in the meantime.
+-- Returns true if the app is being replaced or is applying settings. The other nodes learn only
+-- afterward whether the singleton has been removed, and must not take it in the meantime.
 local function may_return(self)
   if self.will_restart or holder.is_app_restarting() then
     return true
@@ -164,14 +167,14 @@ local function may_return(self)
   return self.is_withdrawn and core.is_deploying_settings()
 end
 
--- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
--- then, and a node that is shutting down exits right after the revocation.
+-- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be
+-- committed by then, and a node that is shutting down exits right after the revocation.
 function outcome.before_release(self, held)
   local lease = held.lease
   starts.withdraw(self, held)
   judge(self, held)
-  -- If nothing has stopped the work, it has ended with an error that may not be known yet. after_release()
-  -- reports all errors.
+  -- If nothing has stopped the work, it has ended with an error that may not be known yet.
+  -- after_release() reports all errors.
   if held.error or not phase.is_ending(held) then
     return
   end
@@ -218,8 +221,8 @@ local function back_off(self, held, reason)
   pause(self, "it " .. what, delay_ms)
 end
 
--- Runs after the lease is released, and returns when this node may compete again. `stop_error` is the error
--- with which the lease was stopped. It is nil only if the work has ended with an error.
+-- Runs after the lease is released, and returns when this node may compete again. `stop_error` is
+-- the error with which the lease was stopped. It is nil only if the work has ended with an error.
 function outcome.after_release(self, held, stop_error)
   self.current = nil
   self.moved_by = nil

@@ -1,6 +1,7 @@
--- The state of this node as a candidate for one singleton. The state is not stored, but derived from
--- the singleton's record (`self`) and the views of the replicated keys. update() must be called
--- whenever either has changed. It ends a tenure that must not continue, and wakes the waiting tasks.
+-- The state of this node as a candidate for one singleton. The state is not stored, but derived
+-- from the singleton's record (`self`) and the views of the replicated keys. update() must be
+-- called whenever either has changed. It ends a tenure that must not continue, and wakes the
+-- waiting tasks.
 --
 -- The state, as `moonkeeper status` shows it, is the first of these that applies:
 --
@@ -10,14 +11,17 @@
 --   stopped     an operator has stopped the singleton
 --   excluded    `nodes` or `labels` does not permit this node
 --   unhealthy   the health check fails, or has not passed `rise` times yet
---   backoff     waits after an error, after resigning, or after the loss of nodes; see singleton.starts
+--   backoff     waits after an error, after resigning, or after the loss of nodes; see
+--               singleton.starts
 --   draining    takes no new work, because the node is draining or shutting down
---   waiting     a deployment is adding or removing the singleton; see moonkeeper.singleton.succession
---   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
+--   waiting     a deployment is adding or removing the singleton; see
+--               moonkeeper.singleton.succession
+--   failing     fills a vacancy, but does not take the singleton from a holder; see
+--               singleton.failures
 --   standby     ready
 --
--- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
--- node is left to try.
+-- A draining node remains a fallback until its drain is complete. It takes the singleton back if no
+-- other node is left to try.
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -33,8 +37,9 @@ local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
 
---- The fields of a singleton that singleton.candidate and its parts maintain. singleton.HealthFields
---- describes the results of the health check, and singleton.Record what the script has declared.
+--- The fields of a singleton that singleton.candidate and its parts maintain.
+--- singleton.HealthFields describes the results of the health check, and singleton.Record what the
+--- script has declared.
 ---@class candidate.Fields
 ---@field current singleton.Held? This node's tenure, while it is the holder.
 ---@field last_holder singleton.LastHolder?
@@ -56,13 +61,15 @@ local state = {}
 
 local me = core.info().id
 
--- Returns true if this candidate is ending permanently, because the script has withdrawn it or the app is
--- stopping. In contrast, a candidate in the state "stopped" remains, and waits for the operator's next order.
+-- Returns true if this candidate is ending permanently, because the script has withdrawn it or the
+-- app is stopping. In contrast, a candidate in the state "stopped" remains, and waits for the
+-- operator's next order.
 function state.must_exit(self)
   return self.is_withdrawn or holder.is_app_stopping()
 end
 
--- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
+-- Returns the state that keeps this node from claiming the singleton and a description of it, or
+-- nil.
 function state.find_obstacle(self)
   if orders.get(self.name).is_stopped then
     return "stopped", "an operator has stopped it"
@@ -144,7 +151,8 @@ local function find_preferred(self)
   end
 end
 
--- Returns true if the singleton is vacant, and neither a reservation nor `prefer` gives it to another node.
+-- Returns true if the singleton is vacant, and neither a reservation nor `prefer` gives it to
+-- another node.
 function state.can_claim(self)
   if keys.get(self.name, "holder") then
     return false
@@ -156,8 +164,8 @@ function state.can_claim(self)
   return not find_preferred(self)
 end
 
--- Returns the reason to leave the singleton to a preferred node, or nil. `prefer` does not undo a move by an
--- operator.
+-- Returns the reason to leave the singleton to a preferred node, or nil. `prefer` does not undo a
+-- move by an operator.
 function state.find_reason_to_yield(self)
   if self.moved_by then
     return nil
@@ -169,8 +177,8 @@ function state.find_reason_to_yield(self)
   return nil
 end
 
--- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
--- singleton until it has a successor.
+-- Returns the reason why the holder must release the singleton at once, or nil. A draining node
+-- keeps the singleton until it has a successor.
 function state.find_reason_to_release(self)
   if state.must_exit(self) then
     return "the singleton was stopped"
@@ -191,8 +199,8 @@ function state.release(self, reason)
   holder.stop(self.current.lease, core.error("canceled", reason))
 end
 
--- Gives up the reservation with which this node has kept the singleton. It must last until the work resumes,
--- because a stop before that may find no quorum to write another one.
+-- Gives up the reservation with which this node has kept the singleton. It must last until the work
+-- resumes, because a stop before that may find no quorum to write another one.
 function state.end_resumption(self)
   if self.is_resuming then
     self.is_resuming = false
@@ -200,7 +208,7 @@ function state.end_resumption(self)
   end
 end
 
--- ---- reacting to changes -------------------------------------------------------------------------
+-- ---- reacting to changes ------------------------------------------------------------------------
 
 --- The latest holder that this node knows of.
 ---@class singleton.LastHolder
@@ -245,7 +253,8 @@ function state.detection_ms(self)
   return (self.fall + 1) * self.interval_ms
 end
 
--- Returns true if this node is unhealthy, and a check has failed shortly after the last failure of the work.
+-- Returns true if this node is unhealthy, and a check has failed shortly after the last failure of
+-- the work.
 local function has_check_detected_failure(self)
   if self.healthy or not self.failed_ms or not self.failed_check_ms then
     return false
@@ -274,8 +283,8 @@ local function reset_backoff(self)
   self.backoff_reason = nil
 end
 
--- Ends the backoff after a new order of an operator, and updates `is_idle`. review_tenure() stops or restarts
--- the work.
+-- Ends the backoff after a new order of an operator, and updates `is_idle`. review_tenure() stops
+-- or restarts the work.
 local function apply_order(self, order)
   if order.version > self.order_version then
     reset_backoff(self)
@@ -288,19 +297,19 @@ local function apply_order(self, order)
   end
 end
 
--- Returns true if this node is draining but would take the singleton back. It would not if its own last
--- attempt was futile, which means that the work failed without getting anywhere.
+-- Returns true if this node is draining but would take the singleton back. It would not if its own
+-- last attempt was futile, which means that the work failed without getting anywhere.
 local function is_fallback(self)
   if not nodes.is_fallback() or self.is_idle or failures.is_futile_here(self) then
     return false
   end
-  -- A singleton that has never had a holder is new work, which a draining node does not take. A failure
-  -- record proves that there was a holder, even if this node has not seen it.
+  -- A singleton that has never had a holder is new work, which a draining node does not take. A
+  -- failure record proves that there was a holder, even if this node has not seen it.
   return self.last_holder ~= nil or failures.has_any(self)
 end
 
--- Asks guarded work to stop for a preferred node; see candidate.handovers. After a failed stop, only an
--- operator may interrupt the work again. A drain makes its own handover.
+-- Asks guarded work to stop for a preferred node; see candidate.handovers. After a failed stop,
+-- only an operator may interrupt the work again. A drain makes its own handover.
 local function review_guarded(self, held)
   if phase.is_stopping(held) or held.stop_failure or nodes.is_draining() then
     return
@@ -336,7 +345,8 @@ end
 
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function state.update(self)
-  -- First bring the record up to date. is_fallback() depends on the order, the holder and the failures.
+  -- First bring the record up to date. is_fallback() depends on the order, the holder and the
+  -- failures.
   local order = orders.get(self.name)
   apply_order(self, order)
   track_holder(self)

@@ -2,12 +2,16 @@
 --
 --   1. The singleton's function runs under the lease. The tenure continues if the function returns.
 --   2. An error, a resignation, a handover or the loss of the lease stops the work.
---   3. After the cleanup, the node records the outcome, and may reserve the singleton for a successor.
---   4. The lease is revoked. After an error or a resignation, the node pauses before it competes again.
+--   3. After the cleanup, the node records the outcome, and may reserve the singleton for a
+--      successor.
+--   4. The lease is revoked. After an error or a resignation, the node pauses before it competes
+--      again.
 --
--- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
+-- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the
+-- vacancy.
 --
--- singleton.phase names the phases of steps 1 and 2, and candidate.outcome carries out steps 3 and 4.
+-- singleton.phase names the phases of steps 1 and 2, and candidate.outcome carries out steps 3
+-- and 4.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local handovers = require "moonkeeper.singleton.candidate.handovers"
@@ -68,8 +72,8 @@ function Held:release()
   return true
 end
 
--- Releases the singleton gracefully. This node does not compete for it during the next pause_ms. The
--- optional `node` gets a reservation.
+-- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
+-- The optional `node` gets a reservation.
 function tenure.resign(held, pause_ms, node)
   held.pause_ms = pause_ms or RESIGN_MS
   if node == me then
@@ -107,14 +111,14 @@ function tenure.set_starting(held, is_starting, detail)
   state.update(held.singleton)
 end
 
--- ---- the course of a tenure ----------------------------------------------------------------------
+-- ---- the course of a tenure ---------------------------------------------------------------------
 
 local function get_warning_key(self)
   return "returned:" .. self.name
 end
 
--- callback.call() does not raise the returned errors `conflict` and `exists`, so the tenure continues
--- although its function has ended.
+-- callback.call() does not raise the returned errors `conflict` and `exists`, so the tenure
+-- continues although its function has ended.
 local function warn_of_returned_error(self, err)
   local cause =
     "the function of the singleton %s has ended with the error %s, and is not called again"
@@ -138,8 +142,8 @@ local function call_function(self, held)
   task.event():wait() -- Keeps the singleton function's processes and timers running.
 end
 
--- Runs as the work of the lease, which a stop of the lease cancels. It returns only if the function or one
--- of its tasks has failed, or if the script has canceled the function's task.
+-- Runs as the work of the lease, which a stop of the lease cancels. It returns only if the function
+-- or one of its tasks has failed, or if the script has canceled the function's task.
 local function supervise_function(self, held, where)
   local _ <close> = setmetatable({}, {
     __close = function()
@@ -156,8 +160,8 @@ local function supervise_function(self, held, where)
   held.error.value = err or "the function was canceled"
 end
 
--- Runs the work, and returns after the release of the lease. Either sets `held.error`, or returns the error
--- with which the lease was stopped.
+-- Runs the work, and returns after the release of the lease. Either sets `held.error`, or returns
+-- the error with which the lease was stopped.
 local function run_work(self, held)
   local where = "singleton " .. self.name
   local stop_error

@@ -1,5 +1,5 @@
--- Requests to the test driver (src/scenario), which runs the nodes of a cluster. An invalid request is a
--- mistake in the test, so it always raises an error.
+-- Requests to the test driver (src/scenario), which runs the nodes of a cluster. An invalid request
+-- is a mistake in the test, so it always raises an error.
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 
@@ -28,8 +28,8 @@ function driver.must(...)
   return result
 end
 
--- Like must, for a fault that may keep a running node from following the leader. The cluster might then never
--- settle (see has_settled in cluster.lua), so wait_leader stops waiting for that.
+-- Like must, for a fault that may keep a running node from following the leader. The cluster might
+-- then never settle (see has_settled in cluster.lua), so wait_leader stops waiting for that.
 function driver.disturb(c, request, ...)
   c.is_starting = false
   driver.must(request, c.number, ...)
@@ -41,7 +41,8 @@ function driver.poll_delay(c, start_ms)
   core.sleep(math.max(c.poll_ms, (core.now_ms() - start_ms) // POLLS_PER_ELAPSED_WAIT))
 end
 
--- The driver reports HTTP headers as a list of alternating names and values. Returns them by lowercase name.
+-- The driver reports HTTP headers as a list of alternating names and values. Returns them by
+-- lowercase name.
 function driver.index_headers(list)
   local headers = {}
   for i = 1, #list, 2 do

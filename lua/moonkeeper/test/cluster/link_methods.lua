@@ -1,5 +1,5 @@
--- The methods of a test.Cluster that cut, delay and restore the links between its nodes. The parameter `c` is
--- the cluster.
+-- The methods of a test.Cluster that cut, delay and restore the links between its nodes. The
+-- parameter `c` is the cluster.
 local check = require "moonkeeper.test.check"
 local driver = require "moonkeeper.test.cluster.driver"
 local expect = require "moonkeeper.test.expect"
@@ -23,7 +23,8 @@ local function update_link(c, from, to)
   driver.disturb(c, "cluster_cut", from, to, is_cut(c, from, to))
 end
 
--- Returns the numbers of both nodes. Raises a usage error if one is unknown, or if they are the same.
+-- Returns the numbers of both nodes. Raises a usage error if one is unknown, or if they are the
+-- same.
 local function check_link(c, from, to)
   from, to = c:node(from).id, c:node(to).id
   if from == to then
@@ -75,8 +76,8 @@ function link_methods.is_connected(c, a, b)
   return a == b or not (is_cut(c, a, b) or is_cut(c, b, a))
 end
 
--- Returns the arguments of c:partition as lists of node numbers. It requires at least two groups, so a
--- missing one is rejected like any other value that is not a list.
+-- Returns the arguments of c:partition as lists of node numbers. It requires at least two groups,
+-- so a missing one is rejected like any other value that is not a list.
 local function check_groups(c, ...)
   local groups = { ... }
   for i = 1, math.max(2, select("#", ...)) do

@@ -1,10 +1,12 @@
--- The cluster methods that define mock programs and HTTP servers, and list the calls that they received.
+-- The cluster methods that define mock programs and HTTP servers, and list the calls that they
+-- received.
 --
--- The behavior of a mock is either a table of options, which the driver follows by itself, or a function of
--- the test. For a function, the driver passes each call to a handler (mocks.lua) and awaits its result.
+-- The behavior of a mock is either a table of options, which the driver follows by itself, or a
+-- function of the test. For a function, the driver passes each call to a handler (mocks.lua) and
+-- awaits its result.
 --
--- The driver (src/scenario) identifies each call by a `number`. A program is endless if it runs until it is
--- stopped.
+-- The driver (src/scenario) identifies each call by a `number`. A program is endless if it runs
+-- until it is stopped.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"
@@ -15,8 +17,9 @@ local try = driver.try
 
 local mock_methods = {}
 
--- Validates the definition of a mock, and registers `handle` if `behavior` is a function. Returns the options
--- for the driver, the ID of that handler or nil, and the option `faults`, which the driver does not know.
+-- Validates the definition of a mock, and registers `handle` if `behavior` is a function. Returns
+-- the options for the driver, the ID of that handler or nil, and the option `faults`, which the
+-- driver does not know.
 local function prepare_mock(c, method, behavior, opts, handle)
   local driver_opts = {}
   local has_handler = type(behavior) == "function"
@@ -90,7 +93,8 @@ function mock_methods.allow_user(c, name, opts)
   try("cluster_allow_user", c.number, name, opts.allowed ~= false, { node = opts.node })
 end
 
--- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
+-- Returns the simulated program runs in the order in which they started, optionally filtered by
+-- program name.
 function mock_methods.programs(c, name)
   return (try("cluster_programs", c.number, name and tostring(name) or nil))
 end
@@ -104,7 +108,8 @@ function mock_methods.http_server(c, url, behavior, opts)
     local response = check.options("http_server result", (behavior(node, request))) or {}
     local status = response.status
     count = count + 1
-    if type(status) == "table" then -- Successive requests get successive statuses, and the last one repeats.
+    -- Successive requests get successive statuses, and the last one repeats.
+    if type(status) == "table" then
       status = status[math.min(count, #status)]
     end
     try(

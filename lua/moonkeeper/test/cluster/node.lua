@@ -1,8 +1,8 @@
--- The methods of one node of a test cluster. The object lasts as long as its cluster, also while the node's
--- process is down. Every method is public, and is declared in meta/test.lua.
+-- The methods of one node of a test cluster. The object lasts as long as its cluster, also while
+-- the node's process is down. Every method is public, and is declared in meta/test.lua.
 --
--- The methods send requests to the driver (src/scenario). "node_call" invokes an RPC method of the node, and
--- "node_control" a method for tests.
+-- The methods send requests to the driver (src/scenario). "node_call" invokes an RPC method of the
+-- node, and "node_control" a method for tests.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"

@@ -1,10 +1,13 @@
--- Describes what runs have observed apart from failures. Both a single run and a search use this module.
+-- Describes what runs have observed apart from failures. Both a single run and a search use this
+-- module.
 --
--- Findings are { tolerated, outages }: lists of { key, text } (script_errors.lua) and of { name, length_ms,
--- is_cut_short } (monitor.lua). A search adds `run`, a description of the schedule, to each outage.
+-- Findings are { tolerated, outages }: lists of { key, text } (script_errors.lua) and of { name,
+-- length_ms, is_cut_short } (monitor.lua). A search adds `run`, a description of the schedule, to
+-- each outage.
 --
--- A run is one execution of a test. A tolerated error is a script error that an injected fault explains. An
--- outage is a period in which monitored work was down; it is cut short if the test failed before it ended.
+-- A run is one execution of a test. A tolerated error is a script error that an injected fault
+-- explains. An outage is a period in which monitored work was down; it is cut short if the test
+-- failed before it ended.
 local findings = {}
 
 -- Returns the position of the outage with this name, or else the position for a new one.
@@ -45,7 +48,8 @@ function findings.describe_outages(outages)
   return table.concat(lines)
 end
 
---- Describes a single run. A search omits the tolerated errors, which could be mistaken for its coverage.
+--- Describes a single run. A search omits the tolerated errors, which could be mistaken for its
+--- coverage.
 function findings.describe(found)
   local lines = { findings.describe_outages(found.outages) }
   for _, err in ipairs(found.tolerated) do

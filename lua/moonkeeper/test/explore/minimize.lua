@@ -1,12 +1,13 @@
 -- Reduces a failing schedule until none of its simpler variants causes the same failure.
 --
--- A schedule is a list of faults, and a run is one execution of the test with it. Each step tries simpler
--- variants of the schedule, and continues with the first that still fails. For example, the fault
+-- A schedule is a list of faults, and a run is one execution of the test with it. Each step tries
+-- simpler variants of the schedule, and continues with the first that still fails. For example, the
+-- fault
 --
 --   { fault = "pause", at = "pay.lua:8", call = "POST", point = "after", nth = 3, for_ms = 1234 }
 --
--- pauses a node for 1234 ms after the third POST from that line has returned. Its variants crash the node
--- instead, hit the first POST, or last for the default time or for 2000 ms.
+-- pauses a node for 1234 ms after the third POST from that line has returned. Its variants crash
+-- the node instead, hit the first POST, or last for the default time or for 2000 ms.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
@@ -21,9 +22,9 @@ local function copy_list(list)
   return table.move(list, 1, #list, 1, {})
 end
 
--- Adds a schedule from which faults were removed. A removed fault may have caused retries, without which the
--- same action has a lower `nth`. This therefore also adds variants with a lower `nth` for the faults from
--- position `first` on, which followed a removed one.
+-- Adds a schedule from which faults were removed. A removed fault may have caused retries, without
+-- which the same action has a lower `nth`. This therefore also adds variants with a lower `nth` for
+-- the faults from position `first` on, which followed a removed one.
 local function add_renumbered(candidates, faults, first)
   table.insert(candidates, faults)
   for _, reduction in ipairs(NTH_REDUCTIONS) do
@@ -52,7 +53,8 @@ local function permits_crash(interval)
   return false
 end
 
--- Returns arguments for schedule.change. A change without an effect yields a schedule that was tried before.
+-- Returns arguments for schedule.change. A change without an effect yields a schedule that was
+-- tried before.
 local function list_simplifications(fault, intervals)
   local changes = {}
   table.insert(changes, { heal_at = REMOVE }) -- End after for_ms, and not at an action.
@@ -74,8 +76,8 @@ local function list_simplifications(fault, intervals)
   return changes
 end
 
--- Returns the schedules that are simpler than the given one, with the shortest first: each fault alone, all
--- faults but one, and all faults with one of them simplified.
+-- Returns the schedules that are simpler than the given one, with the shortest first: each fault
+-- alone, all faults but one, and all faults with one of them simplified.
 local function list_candidates(faults, intervals)
   local candidates = {}
   if #faults > 1 then
@@ -100,8 +102,9 @@ local function list_candidates(faults, intervals)
   return candidates
 end
 
--- Returns the first run of a batch that has the failure. The schedule of a later such run may come up again
--- as a variant of that one, and must not be skipped then, so it is removed from the set `tried`.
+-- Returns the first run of a batch that has the failure. The schedule of a later such run may come
+-- up again as a variant of that one, and must not be skipped then, so it is removed from the set
+-- `tried`.
 local function find_first_failure(batch, tried, has_same_failure)
   local first
   for _, run in ipairs(batch) do

@@ -3,38 +3,44 @@
 -- The search passes each run that has passed to learn(), and calls next() for each new schedule.
 --
 --   schedule    A list of faults.
---   site        A place at which a fault can be aimed. survey.lua defines sites and their occurrences.
---   survey      One run's description of a site. Its `filter` has the fields that aim a fault there.
+--   site        A place at which a fault can be aimed. survey.lua defines sites and their
+--               occurrences.
+--   survey      One run's description of a site. Its `filter` has the fields that aim a fault
+--               there.
 --   source      A run that has reached a site, with the occurrences in that run.
 --   hit         The record of when, and on which node, a fault of a run occurred.
 --   aim         One occurrence, with its source.
---   move        A kind of fault at a site, such as a crash after that POST. Each use of it is a try.
+--   move        A kind of fault at a site, such as a crash after that POST. Each use of it is a
+--               try.
 --
--- A search can afford far fewer runs than there are moves, occurrences and durations, so each move has a
--- weight, and the planner always takes the move that has been tried least in proportion to its weight. This
--- spreads the faults over the source lines. To turn the move into a schedule, the planner:
+-- A search can afford far fewer runs than there are moves, occurrences and durations, so each move
+-- has a weight, and the planner always takes the move that has been tried least in proportion to
+-- its weight. This spreads the faults over the source lines. To turn the move into a schedule, the
+-- planner:
 --
 --   1. picks a source of the site, and one of its occurrences;
 --   2. copies the seed of that run, and the faults that began before the occurrence;
 --   3. adds the fault of the move;
 --   4. adds the best moves at later occurrences, up to a random length of the schedule.
 --
--- A short search cannot rely on weights to hit a reaction, which is a call that a probe (probes.lua) has
--- caused. Each reaction therefore first gets the BASIC_FAULTS, one in each schedule.
+-- A short search cannot rely on weights to hit a reaction, which is a call that a probe
+-- (probes.lua) has caused. Each reaction therefore first gets the BASIC_FAULTS, one in each
+-- schedule.
 --
--- The simulation is deterministic, so a schedule that repeats the first faults of an earlier run also repeats
--- its actions up to the next fault. That lets the planner aim at recovery code that only a fault can reach.
+-- The simulation is deterministic, so a schedule that repeats the first faults of an earlier run
+-- also repeats its actions up to the next fault. That lets the planner aim at recovery code that
+-- only a fault can reach.
 --
--- A run is one execution of the test (search.lua). This module runs outside the simulator, where the order of
--- pairs() varies, so it must iterate only over lists.
+-- A run is one execution of the test (search.lua). This module runs outside the simulator, where
+-- the order of pairs() varies, so it must iterate only over lists.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 local tries = require "moonkeeper.test.explore.tries"
 
 -- The move "heal" ends an earlier fault at the action instead of adding one.
 local HEAL = { weights = { effect = 1, after = 2 } }
--- The weight of a move is the product of the weights of its kind of call, its role and its fault. A crash
--- after a script's HTTP call weighs 1.5 * 1 * 6, where 6 is KINDS.crash.weights.after.
+-- The weight of a move is the product of the weights of its kind of call, its role and its fault. A
+-- crash after a script's HTTP call weighs 1.5 * 1 * 6, where 6 is KINDS.crash.weights.after.
 local KIND_WEIGHTS = {
   http = 1.5,
   socket = 1.5,
@@ -47,17 +53,18 @@ local KIND_WEIGHTS = {
   release = 0.5,
   time = 1,
 }
--- The role tells who makes the call: the script, a task of the library, or moonkeeper's continual upkeep.
+-- The role tells who makes the call: the script, a task of the library, or moonkeeper's continual
+-- upkeep.
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
--- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
--- has probably never been tested.
+-- After a fault, a call can find unusual state. A call that only a fault leads to is error
+-- handling, which has probably never been tested.
 local RECOVERY_WEIGHT = 0.4
 local ERROR_HANDLING_WEIGHT = 1.5
 
 local FAILURES = { "http_error", "exit_error", "file_error", "refuse", "lose_request" }
--- The distinct ways in which a call can go wrong, with the most revealing first. Each uses the first of its
--- faults that is possible. It is aimed at the first occurrence of a reaction, or with hits_last at the last
--- one, and it spares reads unless it has applies_to_reads.
+-- The distinct ways in which a call can go wrong, with the most revealing first. Each uses the
+-- first of its faults that is possible. It is aimed at the first occurrence of a reaction, or with
+-- hits_last at the last one, and it spares reads unless it has applies_to_reads.
 local BASIC_FAULTS = {
   -- The call fails without an effect.
   { point = "before", names = FAILURES, applies_to_reads = true },
@@ -82,7 +89,8 @@ local BASIC_FAULTS = {
   -- Later calls overtake it.
   { point = "before", names = { "slow_reply" } },
 }
-local WEIGHTED_PERIOD = 4 -- One in this many schedules follows the weights even while basic faults remain.
+-- One in this many schedules follows the weights even while basic faults remain.
+local WEIGHTED_PERIOD = 4
 
 local SOURCES_MAX = 16 -- runs that are remembered for each site
 local TIME_OCCURRENCES = 4 -- random times of an interval at which faults are aimed
@@ -140,9 +148,10 @@ local function pick(list)
   return list[math.random(#list)]
 end
 
--- ---- learning from runs --------------------------------------------------------------------------
+-- ---- learning from runs -------------------------------------------------------------------------
 
--- The lowest rank is taken next, so twice the weight yields twice the tries. The random part breaks ties.
+-- The lowest rank is taken next, so twice the weight yields twice the tries. The random part breaks
+-- ties.
 local function set_rank(move)
   move.rank = (move.tries + math.random()) / move.weight
 end
@@ -158,19 +167,21 @@ end
 
 local function is_possible(name, survey, interval)
   local kind = get_kind(name)
-  -- The fault named "move" moves singletons to another node. It is unrelated to the moves of the planner.
+  -- The fault named "move" moves singletons to another node. It is unrelated to the moves of the
+  -- planner.
   if name == "move" then
     return #interval.holders > 0
   end
   if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then
     return false
   end
-  -- A kind with can_hit applies only to some calls, and the survey tells whether this is one of them.
+  -- A kind with can_hit applies only to some calls, and the survey tells whether this is one of
+  -- them.
   return not kind.can_hit or survey.possible[name]
 end
 
--- A call has an ordinary site, and may also have a recovery site for its first occurrence after a fault.
--- Returns the key of the ordinary one for either of them.
+-- A call has an ordinary site, and may also have a recovery site for its first occurrence after a
+-- fault. Returns the key of the ordinary one for either of them.
 local function get_ordinary_key(site)
   return site.interval_number .. " " .. site.survey.ordinary_key
 end
@@ -231,8 +242,9 @@ local function add_source(self, run, interval_number, survey)
   end
   local source = { run = run, site = site, occurrences = survey.occurrences }
   table.insert(run.sources, source)
-  -- The first source has the fewest faults and is always kept. The others are a uniform sample (reservoir
-  -- sampling): when the list is full, a source gets a random slot, and is dropped if that is beyond the end.
+  -- The first source has the fewest faults and is always kept. The others are a uniform sample
+  -- (reservoir sampling): when the list is full, a source gets a random slot, and is dropped if
+  -- that is beyond the end.
   site.sources_seen = site.sources_seen + 1
   local slot = site.sources_seen
   if slot > SOURCES_MAX then
@@ -262,8 +274,8 @@ local function survey_time(interval)
 end
 
 -- A mock can also break on a node that does not use it yet, or while it runs without further calls.
--- The first occurrence is the start of the interval, so that the other faults of a schedule find the
--- host already broken.
+-- The first occurrence is the start of the interval, so that the other faults of a schedule find
+-- the host already broken.
 local function survey_mock(interval, mock)
   local survey = survey_time(interval)
   survey.key = "mock " .. mock.name
@@ -274,7 +286,8 @@ local function survey_mock(interval, mock)
   return survey
 end
 
---- Makes the actions of a run that passed available as targets, and adds `sources` and `hits` to the run.
+--- Makes the actions of a run that passed available as targets, and adds `sources` and `hits` to
+--- the run.
 function Planner:learn(run)
   run.sources = {}
   run.hits = {}
@@ -317,10 +330,10 @@ function Planner:has_moves(interval_number)
   return false
 end
 
--- ---- choosing a schedule -------------------------------------------------------------------------
+-- ---- choosing a schedule ------------------------------------------------------------------------
 
--- Returns the faults of a run that began before a time, and their hits. The hits of a run are sorted by time,
--- so neither list has holes.
+-- Returns the faults of a run that began before a time, and their hits. The hits of a run are
+-- sorted by time, so neither list has holes.
 local function list_earlier_faults(run, time_ms)
   local faults = {}
   local hits = {}
@@ -333,7 +346,8 @@ local function list_earlier_faults(run, time_ms)
   return faults, hits
 end
 
--- Makes a fault that is active on another node end at the occurrence. Returns false if there is none.
+-- Makes a fault that is active on another node end at the occurrence. Returns false if there is
+-- none.
 local function heal_at(faults, hits, site, occurrence)
   for i, hit in ipairs(hits) do
     local is_active = hit.healed_ms and hit.healed_ms > occurrence.time_ms
@@ -369,7 +383,8 @@ local function find_later_move(run, time_ms)
   return best, best_source
 end
 
--- Returns an occurrence after time_ms. Early ones are more likely, as they leave room for further faults.
+-- Returns an occurrence after time_ms. Early ones are more likely, as they leave room for further
+-- faults.
 local function choose_later_occurrence(source, time_ms)
   local occurrence
   for i = #source.occurrences, 1, -1 do
@@ -384,8 +399,8 @@ local function choose_later_occurrence(source, time_ms)
   return occurrence
 end
 
--- Adds faults after time_ms, until there are `count` in all. Their occurrences come from the source run,
--- which did not have the new faults, so they are only approximate.
+-- Adds faults after time_ms, until there are `count` in all. Their occurrences come from the source
+-- run, which did not have the new faults, so they are only approximate.
 ---@param self planner.Planner
 local function add_later_faults(self, faults, run, time_ms, count)
   while #faults < count do
@@ -415,8 +430,9 @@ local function choose_occurrence(source)
   return pick(source.occurrences)
 end
 
--- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none. The
--- caller counts the try of this move, even in that case, so that an impossible move loses its rank.
+-- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none.
+-- The caller counts the try of this move, even in that case, so that an impossible move loses its
+-- rank.
 ---@param self planner.Planner
 local function plan_move(self, move)
   local site = move.site
@@ -446,10 +462,10 @@ local function record_if_new(self, run)
   return is_new
 end
 
--- ---- basic faults --------------------------------------------------------------------------------
+-- ---- basic faults -------------------------------------------------------------------------------
 
--- Returns true if the site is a call of a script that, without faults, is not made in the second half of the
--- interval. That admits the hooks of the first election, and excludes continual work.
+-- Returns true if the site is a call of a script that, without faults, is not made in the second
+-- half of the interval. That admits the hooks of the first election, and excludes continual work.
 ---@param self planner.Planner
 local function is_reaction(self, site)
   local at = site.survey.filter.at
@@ -468,8 +484,9 @@ local function is_reaction(self, site)
   return last.time_ms < interval.start_ms + interval.for_ms / 2
 end
 
--- Returns { first, last } for each call with which the scripts have reacted to a probe. These are the aims at
--- its first occurrence in the first such probe, and at its last occurrence in the last one.
+-- Returns { first, last } for each call with which the scripts have reacted to a probe. These are
+-- the aims at its first occurrence in the first such probe, and at its last occurrence in the last
+-- one.
 ---@param self planner.Planner
 local function list_reactions(self, probes)
   local reactions = {}
@@ -535,8 +552,8 @@ function Planner:aim_at_reactions(probes)
   end
 end
 
--- Returns a schedule with the fault of the probe and then the move, or nil if the test permits only one
--- fault. No further fault is added, because it could repair the damage.
+-- Returns a schedule with the fault of the probe and then the move, or nil if the test permits only
+-- one fault. No further fault is added, because it could repair the damage.
 ---@param self planner.Planner
 local function plan_basic_try(self, move, aim)
   local run = aim.source.run
@@ -549,7 +566,7 @@ local function plan_basic_try(self, move, aim)
   return { seed = run.seed, faults = { run.faults[1], tries.aim_at_actor(fault) } }
 end
 
--- ---- the next schedule ---------------------------------------------------------------------------
+-- ---- the next schedule --------------------------------------------------------------------------
 
 local function find_best_move(moves)
   local best

@@ -1,19 +1,22 @@
--- Plans the probes of a search: its first schedules, each with one early fault that makes the election hooks
--- and the start of exclusive work run. In a settled cluster, no other run would show the planner that code.
+-- Plans the probes of a search: its first schedules, each with one early fault that makes the
+-- election hooks and the start of exclusive work run. In a settled cluster, no other run would show
+-- the planner that code.
 --
 -- The planner prefers the first probe that makes a call, so the mildest fault comes first. After a
 -- transfer, for example, the cluster still has a quorum if a second fault hits the new leader.
 
 -- Each probe uses the first fault of its list that the test permits.
 local HANDOVERS = { "transfer", "drain" }
-local ISOLATIONS = { "partition", "pause" } -- These also cause the events about the quorum and the members.
+-- These also cause the events about the quorum and the members.
+local ISOLATIONS = { "partition", "pause" }
 local EXITS = { "crash", "restart", "power_loss" }
 
 -- A probe starts and ends early enough for the calls that follow to be part of the interval.
 local START_PERCENT = 10
 local ISOLATION_PERCENT = 50
 local ISOLATION_MIN_ELECTIONS = 2.2 -- A member is offline after two election timeouts.
-local HANDOVER_ELECTIONS = 1.1 -- An isolation that replaces a handover ends as soon as there is a new leader.
+-- An isolation that replaces a handover ends as soon as there is a new leader.
+local HANDOVER_ELECTIONS = 1.1
 
 local function find_permitted(names, interval)
   for _, name in ipairs(names) do

@@ -1,8 +1,10 @@
--- The text form of a fault schedule: the arguments of c:inject, separated by commas. A fault that belongs to
--- the second or a later call of c:explore has the number of that call in the field `interval`.
+-- The text form of a fault schedule: the arguments of c:inject, separated by commas. A fault that
+-- belongs to the second or a later call of c:explore has the number of that call in the field
+-- `interval`.
 local schedule = {}
 
--- The fields of a fault in a schedule. Their order is fixed, so that equal schedules have equal texts.
+-- The fields of a fault in a schedule. Their order is fixed, so that equal schedules have equal
+-- texts.
 local FIELDS = {
   "fault",
   "mock",

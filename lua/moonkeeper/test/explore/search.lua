@@ -1,14 +1,15 @@
 -- Searches for the fault schedules that make a test fail. This module runs in the main process of
 -- `moonkeeper test`, in a plain Lua state (src/scenario/search.c).
 --
--- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
--- ones. The outcome therefore does not depend on the number of parallel jobs.
+-- Runs are planned in batches of a fixed size, and each batch depends only on the results of the
+-- earlier ones. The outcome therefore does not depend on the number of parallel jobs.
 --
--- A run is one execution of the test with a seed and a schedule. planner.lua and ../explore.lua define the
--- other terms. The function at the end of this file has five steps:
+-- A run is one execution of the test with a seed and a schedule. planner.lua and ../explore.lua
+-- define the other terms. The function at the end of this file has five steps:
 --
 --   1. Run the test without faults, so that the planner learns the sites.
---   2. Run the probes (probes.lua), so that it also learns the sites that follow a change of leader.
+--   2. Run the probes (probes.lua), so that it also learns the sites that follow a change of
+--      leader.
 --   3. Run the planner's schedules. It learns further sites from each run that passes.
 --   4. Group the failed runs by their message, and reduce each group to its simplest schedules.
 --   5. Summarize the failures, the lines that were hit, and the outages.
@@ -63,14 +64,16 @@ local INCONCLUSIVE = "the search is inconclusive, because %s.\n"
 local Search = {}
 Search.__index = Search
 
--- Adds `intervals`, `findings`, and `failure` if the test failed, to each run. Returns the runs that have
--- finished. After an interrupt no run does, so minimization returns the simplest failure that it has.
+-- Adds `intervals`, `findings`, and `failure` if the test failed, to each run. Returns the runs
+-- that have finished. After an interrupt no run does, so minimization returns the simplest failure
+-- that it has.
 function Search:execute(runs)
   local requests = {}
   for i, run in ipairs(runs) do
     requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) }
   end
-  -- Runs with one seed are identical until their first fault, so the driver can simulate that part once.
+  -- Runs with one seed are identical until their first fault, so the driver can simulate that part
+  -- once.
   local shares_prefix = #runs > 1 and #runs[1].faults > 0
   local results = self.driver.execute(requests, shares_prefix)
   local finished = {}
@@ -91,11 +94,11 @@ function Search:execute(runs)
   return finished
 end
 
--- ---- failures ------------------------------------------------------------------------------------
+-- ---- failures -----------------------------------------------------------------------------------
 
--- Returns a text that is the same for all runs with one failure. It consists of the location, and of the
--- first line of the message without the nodes, times and values that differ between runs. For example,
--- "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0".
+-- Returns a text that is the same for all runs with one failure. It consists of the location, and
+-- of the first line of the message without the nodes, times and values that differ between runs.
+-- For example, "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0".
 local function identify_failure(failure)
   local first_line = failure.message:match "^[^\n]*"
   local text = first_line:gsub("(:?)%d[%d.]*(:?)", function(before, after)
@@ -107,8 +110,8 @@ local function identify_failure(failure)
   return failure.where .. " " .. text
 end
 
--- Returns the faults that occurred. An interval that has not ended reports no hits, so all of its faults are
--- assumed to have occurred.
+-- Returns the faults that occurred. An interval that has not ended reports no hits, so all of its
+-- faults are assumed to have occurred.
 local function list_hit_faults(run)
   local is_hit = {}
   local faults = {}
@@ -169,7 +172,8 @@ local function has_causes_of(run, other)
   return true
 end
 
--- Returns a minimal run whose faults are all among the run's, which has then probably found the same bug.
+-- Returns a minimal run whose faults are all among the run's, which has then probably found the
+-- same bug.
 local function find_explanation(run, minimal_runs)
   for _, minimal in ipairs(minimal_runs) do
     if has_causes_of(run, minimal) then
@@ -205,8 +209,9 @@ local function insert_by_complexity(runs, run)
   table.insert(runs, position, run)
 end
 
--- Returns minimal runs with different causes for a group of runs with the same failure, shortest first. One
--- assertion can detect several bugs, so this continues with the runs that no result so far explains.
+-- Returns minimal runs with different causes for a group of runs with the same failure, shortest
+-- first. One assertion can detect several bugs, so this continues with the runs that no result so
+-- far explains.
 function Search:minimize_group(runs)
   table.sort(runs, function(a, b)
     if #a.faults ~= #b.faults then
@@ -235,7 +240,8 @@ function Search:minimize_group(runs)
   return minimal_runs
 end
 
--- Returns the shortest run of each distinct failure, shortest first. Its field `others` lists further runs.
+-- Returns the shortest run of each distinct failure, shortest first. Its field `others` lists
+-- further runs.
 function Search:minimize_failures()
   local failures = {}
   local by_assertion = {}
@@ -243,8 +249,8 @@ function Search:minimize_failures()
     self.driver.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
     local runs = self:minimize_group(self.group_list[i])
     local run = table.remove(runs, 1)
-    -- The messages of one assertion can differ in a name, and thus form several groups, although they have
-    -- the same cause. A group is omitted if an earlier one of its assertion explains it.
+    -- The messages of one assertion can differ in a name, and thus form several groups, although
+    -- they have the same cause. A group is omitted if an earlier one of its assertion explains it.
     local assertion = run.failure.where ~= "" and run.failure.where or identify_failure(run.failure)
     by_assertion[assertion] = by_assertion[assertion] or {}
     if not find_explanation(run, by_assertion[assertion]) then
@@ -257,9 +263,10 @@ function Search:minimize_failures()
   return failures
 end
 
--- ---- coverage ------------------------------------------------------------------------------------
+-- ---- coverage -----------------------------------------------------------------------------------
 
--- Records which lines of scripts have made calls in a run, which were hit, and how many faults occurred.
+-- Records which lines of scripts have made calls in a run, which were hit, and how many faults
+-- occurred.
 function Search:record_coverage(run)
   for _, interval in ipairs(run.intervals) do
     for _, site in ipairs(interval.sites or {}) do
@@ -384,10 +391,10 @@ function Search:find_inconclusive_reason()
   end
 end
 
--- ---- the search ----------------------------------------------------------------------------------
+-- ---- the search ---------------------------------------------------------------------------------
 
--- Executes runs and records their results. The planner learns from the runs that pass. Returns the number of
--- runs that have finished.
+-- Executes runs and records their results. The planner learns from the runs that pass. Returns the
+-- number of runs that have finished.
 function Search:run_batch(runs)
   runs = self:execute(runs)
   for _, run in ipairs(runs) do
@@ -414,8 +421,8 @@ local function compute_budget(driver)
   return math.min(budget, driver.runs_max or budget)
 end
 
--- Shows the planner the sites, and returns the first run. All seeds share the budget, so the search uses only
--- about one seed for each batch that it can afford.
+-- Shows the planner the sites, and returns the first run. All seeds share the budget, so the search
+-- uses only about one seed for each batch that it can afford.
 function Search:run_without_faults(budget)
   local runs = {}
   for i = 1, math.min(self.driver.seeds, budget // BATCH_RUNS + 1) do
@@ -434,7 +441,8 @@ end
 
 -- Runs the planner's schedules until the budget is spent, or the planner finds no new schedule.
 function Search:run_schedules(budget)
-  -- Even a short search has a second batch, which can aim at the error handling that the first has reached.
+  -- Even a short search has a second batch, which can aim at the error handling that the first has
+  -- reached.
   local batch_runs = math.min(BATCH_RUNS, (budget + 1) // 2)
   while self.schedules_count < budget and not self.is_interrupted do
     self.driver.progress(

@@ -1,12 +1,12 @@
--- Summarizes the actions in one interval of a run (see ../explore.lua), so that the planner can aim faults
--- at them.
+-- Summarizes the actions in one interval of a run (see ../explore.lua), so that the planner can aim
+-- faults at them.
 --
 -- A site is one point of the calls that one stack of source lines makes, and an occurrence is
--- one such call. The first occurrence after each fault belongs to a separate recovery site, because it can
--- find the state that the fault left behind.
+-- one such call. The first occurrence after each fault belongs to a separate recovery site, because
+-- it can find the state that the fault left behind.
 --
--- ../actions.lua describes the points and fields of an action. A fault selects an occurrence by a filter on
--- such fields, and by `nth`, the number of the match.
+-- ../actions.lua describes the points and fields of an action. A fault selects an occurrence by a
+-- filter on such fields, and by `nth`, the number of the match.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
@@ -62,7 +62,8 @@ local function new(c)
   }, Survey)
 end
 
--- Tells who makes a call. The planner aims fewer faults at continual upkeep and at the library's own tasks.
+-- Tells who makes a call. The planner aims fewer faults at continual upkeep and at the library's
+-- own tasks.
 local function get_role(action)
   if actions.is_background(action) then
     return "background"
@@ -101,7 +102,8 @@ local function add_site(self, key, ordinary_key, action)
 end
 
 -- Keeps the first occurrence and an evenly spaced sample of the others.
--- When the sample overflows, every second item is dropped: 1 to 9 become 1, 3, 5, 7 and 9, and 11 is next.
+-- When the sample overflows, every second item is dropped: 1 to 9 become 1, 3, 5, 7 and 9, and 11
+-- is next.
 local function add_occurrence(site, occurrence)
   site.count = site.count + 1
   if (site.count - 1) % site.stride ~= 0 then
@@ -123,9 +125,9 @@ local function count_match(self, filter_key)
   return self.counts[filter_key]
 end
 
--- Counts an action for each filter that selects it, and returns its `nth` for the filter of its own site.
--- `filter_key` stands for the filter without `from`. Each line that has led to the call is a possible `from`,
--- and the site uses the outermost one, which is counted last.
+-- Counts an action for each filter that selects it, and returns its `nth` for the filter of its own
+-- site. `filter_key` stands for the filter without `from`. Each line that has led to the call is a
+-- possible `from`, and the site uses the outermost one, which is counted last.
 ---@param self survey.Survey
 local function count_matches(self, filter_key, action)
   local nth = count_match(self, filter_key)
@@ -174,8 +176,8 @@ function Survey:add(action)
   add_limits(self, action)
 end
 
--- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only the faults
--- with a `layer`, which break the mock for a period instead of spoiling a single call.
+-- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only
+-- the faults with a `layer`, which break the mock for a period instead of spoiling a single call.
 local function find_possible(action, mock)
   local possible = {}
   for _, name in ipairs(faults.NAMES) do
@@ -200,8 +202,8 @@ local function list_holders(c)
 end
 
 --- Adds `sites`, `limits_ms`, `longest_ttl_ms`, `leader`, `holders` and `mocks`, a list of
---- { name, kind, possible }, to an interval that has ended. Only then is it known which programs run until
---- they are stopped.
+--- { name, kind, possible }, to an interval that has ended. Only then is it known which programs
+--- run until they are stopped.
 function Survey:complete(interval)
   local c = self.cluster
   interval.sites = self.sites

@@ -1,6 +1,6 @@
--- Turns the next try of a move into a fault, by choosing its length, its target and its other options.
--- Successive tries of one move vary these choices. planner.lua defines the terms, and like that module, this
--- one must iterate only over lists.
+-- Turns the next try of a move into a fault, by choosing its length, its target and its other
+-- options. Successive tries of one move vary these choices. planner.lua defines the terms, and like
+-- that module, this one must iterate only over lists.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
@@ -16,8 +16,8 @@ local DELAY_CHANCE = 0.2
 local RANDOM_TARGET_CHANCE = 0.2
 local STATUS_CHANCE = 0.6
 
--- The lengths of faults. A length above or below a limit is the limit times a factor, to which a random part
--- of FACTOR_SPREAD is added.
+-- The lengths of faults. A length above or below a limit is the limit times a factor, to which a
+-- random part of FACTOR_SPREAD is added.
 -- For a TTL of 10 s, that is 11 to 15 s (plus the time of a failover), or 4 to 8 s.
 local ABOVE_LIMIT_FACTOR = 1.1
 local BELOW_LIMIT_FACTOR = 0.4
@@ -34,7 +34,8 @@ local function pick(list)
   return list[math.random(#list)]
 end
 
--- Returns a random integer between min and max, for which each order of magnitude is equally likely.
+-- Returns a random integer between min and max, for which each order of magnitude is equally
+-- likely.
 local function log_uniform(min, max)
   return math.floor(min * (math.max(min, max) / min) ^ math.random())
 end
@@ -52,19 +53,21 @@ local function scale_randomly(limit_ms, factor)
   return math.floor(limit_ms * (factor + FACTOR_SPREAD * math.random()))
 end
 
--- Returns the lengths that the tries of a move cycle through. A bug usually needs a fault that outlasts one
--- limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths below
--- a limit find the bugs that need the node to keep its lease.
+-- Returns the lengths that the tries of a move cycle through. A bug usually needs a fault that
+-- outlasts one limit, such as a TTL, by enough for another node to act, but ends before the next
+-- limit. The lengths below a limit find the bugs that need the node to keep its lease.
 local function list_lengths(move, interval, script_limits_ms)
   local survey = move.site.survey
   local failover_ms = FAILOVER_ELECTIONS * interval.election_ms
   local lengths = {}
   if survey.filter.point == "before" and survey.kind == "http" then
-    -- A request is not sent after its timeout, so this is the longest pause that still lets it arrive.
+    -- A request is not sent after its timeout, so this is the longest pause that still lets it
+    -- arrive.
     table.insert(lengths, stop_short_of(survey.timeout_ms))
   end
-  -- The longest TTL comes before the sorted limits. A move gets only a few tries, and a default lease is
-  -- longer than most timeouts, so otherwise no pause would last until another node has taken over.
+  -- The longest TTL comes before the sorted limits. A move gets only a few tries, and a default
+  -- lease is longer than most timeouts, so otherwise no pause would last until another node has
+  -- taken over.
   if (interval.longest_ttl_ms or 0) > 0 then
     table.insert(lengths, scale_randomly(interval.longest_ttl_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
   end
@@ -101,8 +104,8 @@ local function choose_length(move, interval, script_limits_ms)
     return favor_longest(move, shortest_ms, limit_ms)
   end
   local lengths = list_lengths(move, interval, script_limits_ms)
-  -- A pause starts with the first lengths, which are the most promising for it. Other moves get too few
-  -- tries to cover the list, so they start at a random position.
+  -- A pause starts with the first lengths, which are the most promising for it. Other moves get too
+  -- few tries to cover the list, so they start at a random position.
   if move.fault == "pause" then
     move.first_length = 0
   elseif not move.first_length then
@@ -136,8 +139,8 @@ local function aim_at_node(fault, move)
   end
 end
 
--- Returns the argument of c:inject for the next try of a move. A kind with `call` spoils a single call, one
--- with `hits_all` affects every node, and any other needs a target node.
+-- Returns the argument of c:inject for the next try of a move. A kind with `call` spoils a single
+-- call, one with `hits_all` affects every node, and any other needs a target node.
 ---@param move planner.Move
 ---@param script_limits_ms integer[] The TTLs and timeouts of the scripts, sorted.
 function tries.make_fault(move, occurrence, interval, script_limits_ms)

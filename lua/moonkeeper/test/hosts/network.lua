@@ -1,8 +1,9 @@
--- A model of `ip` and the kernel, for bundled:vip and bundled:service. It records the periods in which each
--- node has each address. A period ends when the address is removed or its lifetime expires.
+-- A model of `ip` and the kernel, for bundled:vip and bundled:service. It records the periods in
+-- which each node has each address. A period ends when the address is removed or its lifetime
+-- expires.
 --
--- `node` is always a node ID. The run_ functions imitate a program, and may return { code, stdout, stderr,
--- run_ms }, where run_ms is a duration or the bounds of a random one.
+-- `node` is always a node ID. The run_ functions imitate a program, and may return { code, stdout,
+-- stderr, run_ms }, where run_ms is a duration or the bounds of a random one.
 
 ---@class hosts.Period
 ---@field node integer
@@ -104,8 +105,9 @@ function Network:run_announce(node, argv)
   self.announced[address] = { node = node, at_ms = self.c:now_ms() }
 end
 
--- Returns an empty table that counts the changes of each of its fields in `counts`. It stores false as nil.
--- The values are kept in another table, because Lua calls __newindex only for an absent key.
+-- Returns an empty table that counts the changes of each of its fields in `counts`. It stores false
+-- as nil. The values are kept in another table, because Lua calls __newindex only for an absent
+-- key.
 local function count_changes(counts)
   local values = {}
   return setmetatable({}, {

@@ -1,10 +1,11 @@
--- A model of systemd, for bundled:service and bundled:template. tests/systemd checks the shell scripts of
--- service.systemd, whose effects this model assumes.
+-- A model of systemd, for bundled:service and bundled:template. tests/systemd checks the shell
+-- scripts of service.systemd, whose effects this model assumes.
 --
--- The periods in which a unit runs are recorded like the periods of an address, and have the same checks.
+-- The periods in which a unit runs are recorded like the periods of an address, and have the same
+-- checks.
 --
--- A lease unit kills its units when its watchdog timer expires, unless a marker file has detached them from
--- it. A unit with a guard can start only while a lease unit that lists it is running.
+-- A lease unit kills its units when its watchdog timer expires, unless a marker file has detached
+-- them from it. A unit with a guard can start only while a lease unit that lists it is running.
 --
 -- The model replaces these programs (see Systemd.attach):
 --
@@ -14,7 +15,8 @@
 --   systemctl       Starts, stops and inspects units.
 --   sh              Imitates the script of bundled:service that SERVICE_SCRIPT names.
 --
--- The run_ functions return { code, stdout, stderr, run_ms }, or nothing for success. `node` is a node ID.
+-- The run_ functions return { code, stdout, stderr, run_ms }, or nothing for success. `node` is a
+-- node ID.
 --
 -- The model has no timers. A unit runs until the `until_ms` of its period, which is the earlier of
 -- `stops_ms`, the end of a requested stop, and the deadline of its lease unit.
@@ -44,8 +46,9 @@ local LONG_OPTIONS_WITH_VALUE = {
   ["--type"] = true,
 }
 
--- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`, and then
--- starts it if it has `starts`. If the unit is not running, one with `if_inactive` only returns that result.
+-- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`,
+-- and then starts it if it has `starts`. If the unit is not running, one with `if_inactive` only
+-- returns that result.
 local JOBS = {
   start = { starts = true },
   stop = { stops = true },
@@ -146,7 +149,8 @@ function Systemd:apply_deadlines(node)
   end
 end
 
--- Makes a unit fail to stop, like a mount that is in use. With nil, all units of the node can stop again.
+-- Makes a unit fail to stop, like a mount that is in use. With nil, all units of the node can stop
+-- again.
 function Systemd:set_busy(node, unit)
   self.busy[node] = unit
   self:apply_deadlines(node)
@@ -215,7 +219,8 @@ function Systemd:run_job(node, job, unit)
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
   end
   if not self:may_start(node, unit) then
-    return {} -- A guard is a condition, and systemd reports success if it skips a start because of one.
+    -- A guard is a condition, and systemd reports success if it skips a start because of one.
+    return {}
   end
   self:start_unit(node, unit)
   self:apply_deadlines(node) -- The unit has started without a deadline.
@@ -308,7 +313,8 @@ function Systemd:run_systemd_run(node, argv)
 end
 
 -- Creates or removes a marker file: /run/moonkeeper-unmanaged-GROUP for `detached`, or
--- /run/moonkeeper-kept-GROUP for `kept`. Both belong to the lease unit moonkeeper-lease-GROUP.service.
+-- /run/moonkeeper-kept-GROUP for `kept`. Both belong to the lease unit
+-- moonkeeper-lease-GROUP.service.
 function Systemd:set_marker(node, path, is_set)
   local name = path:gsub("^/run/moonkeeper%-%l+%-(.*)", "moonkeeper-lease-%1.service")
   if path:find "^/run/moonkeeper%-kept%-" then
@@ -346,8 +352,9 @@ function Systemd:wait_until_stopped(node, unit)
   end
 end
 
--- Imitates the script that stops its arguments one after the other. Like a real stop job, the stop of a unit
--- continues if the script is killed. `opts` are those of stop_command() in service.systemd.
+-- Imitates the script that stops its arguments one after the other. Like a real stop job, the stop
+-- of a unit continues if the script is killed. `opts` are those of stop_command() in
+-- service.systemd.
 function Systemd:run_stop_script(node, argv, opts)
   local lease_name = argv[ARGV_NAME]
   local has_marker = self.detached[lease_key(node, lease_name)]
@@ -372,8 +379,9 @@ function Systemd:run_stop_script(node, argv, opts)
   end
 end
 
--- Maintains self.guards, which all apps share. The arguments are pairs of a unit and its guard. An empty
--- guard leaves the unit as it is. All other units lose their guards, unless the first unit is "*".
+-- Maintains self.guards, which all apps share. The arguments are pairs of a unit and its guard. An
+-- empty guard leaves the unit as it is. All other units lose their guards, unless the first unit is
+-- "*".
 function Systemd:run_guard_script(node, argv)
   if self.read_only == node then
     return { code = 1, stderr = "Read-only file system" }
@@ -428,7 +436,8 @@ function Systemd:run_shell(node, argv, env)
   end
 end
 
--- Adds the model to a cluster and its model of the network. A test may change these fields of the result:
+-- Adds the model to a cluster and its model of the network. A test may change these fields of the
+-- result:
 --
 --   properties   by node and unit, properties that override the model's
 --   is_broken    by node, true if no unit can start

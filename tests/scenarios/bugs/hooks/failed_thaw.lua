@@ -1,4 +1,5 @@
--- Closes a host's database while it has no quorum. Bug: nothing repeats a failed attempt to open it.
+-- Closes a host's database while it has no quorum. Bug: nothing repeats a failed attempt to open
+-- it.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

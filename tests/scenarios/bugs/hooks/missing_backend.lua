@@ -1,4 +1,5 @@
--- Keeps offline members out of each host's proxy. Bug: the retry of a failed call finds nothing to do.
+-- Keeps offline members out of each host's proxy. Bug: the retry of a failed call finds nothing to
+-- do.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Makes the leader's database the primary. Bug: a demotion can overtake a promotion that is being prepared.
+-- Makes the leader's database the primary. Bug: a demotion can overtake a promotion that is being
+-- prepared.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Tells each host's database the term. Bug: the retry of a failed call finds the term already noted.
+-- Tells each host's database the term. Bug: the retry of a failed call finds the term already
+-- noted.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- The holder of a singleton publishes its name. Bug: without the token, it can overwrite its successor's.
+-- The holder of a singleton publishes its name. Bug: without the token, it can overwrite its
+-- successor's.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Publishes the leader. Bug: without the term, a delayed request overwrites that of the next leader.
+-- Publishes the leader. Bug: without the term, a delayed request overwrites that of the next
+-- leader.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Holds each host's traffic while there is no leader. Bug: a crash can prevent the record of the hold.
+-- Holds each host's traffic while there is no leader. Bug: a crash can prevent the record of the
+-- hold.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Runs a daemon on the leader. Bug: a former leader stops the daemon only when it hears of its successor.
+-- Runs a daemon on the leader. Bug: a former leader stops the daemon only when it hears of its
+-- successor.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,5 +1,5 @@
--- Resumes the shipments of an earlier leader. Bug: recovery removes the intent before it acts, so a second
--- fault during recovery loses the order.
+-- Resumes the shipments of an earlier leader. Bug: recovery removes the intent before it acts, so a
+-- second fault during recovery loses the order.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

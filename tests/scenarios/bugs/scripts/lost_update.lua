@@ -1,4 +1,5 @@
--- Each node draws serial numbers from a counter. Bug: another node can write between the read and the write.
+-- Each node draws serial numbers from a counter. Bug: another node can write between the read and
+-- the write.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Numbers the invoices on the leader. Bug: the cache is still used when the node leads a second time.
+-- Numbers the invoices on the leader. Bug: the cache is still used when the node leads a second
+-- time.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Publishes increasing versions under a lock. Bug: a holder can lose the lock before its request leaves.
+-- Publishes increasing versions under a lock. Bug: a holder can lose the lock before its request
+-- leaves.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

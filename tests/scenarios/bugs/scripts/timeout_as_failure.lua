@@ -1,4 +1,5 @@
--- Books each order with one of two carriers. Bug: a timeout is taken as proof that nothing was booked.
+-- Books each order with one of two carriers. Bug: a timeout is taken as proof that nothing was
+-- booked.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Draws serial numbers under a lock. Bug: a holder can lose the lock between its read and its write.
+-- Draws serial numbers under a lock. Bug: a holder can lose the lock between its read and its
+-- write.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- Ships the existing orders and then watches for new ones. Bug: an order that arrives in between is missed.
+-- Ships the existing orders and then watches for new ones. Bug: an order that arrives in between is
+-- missed.
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 

@@ -1,4 +1,5 @@
--- An app for deployment tests. It serves its `label` at /label, and the setting `fault` makes it fail.
+-- An app for deployment tests. It serves its `label` at /label, and the setting `fault` makes it
+-- fail.
 local mk = require "moonkeeper"
 local faults = require "lib.faults"
 
