@@ -73,6 +73,7 @@ check format tests/lint/format.sh --check
 check headers headers
 check layers tests/lint/layers.sh
 check lua-layers tests/lint/lua_layers.py
+check lua-comments tests/lint/lua_comments.py
 check forbidden tests/lint/forbidden.sh
 check public-api tests/lint/public_api.py
 check results tests/lint/results.py
