@@ -5,9 +5,9 @@
 #include "base/alloc.h"
 #include "node/node_internal.h"
 
-void peers_init(struct peers *s)
+void peers_init(struct peers *s, peers_stop_stream_fn *stop_stream)
 {
-    *s = (struct peers){0};
+    *s = (struct peers){.stop_stream = stop_stream};
 }
 
 static void free_link(struct peer_link *link)
@@ -129,7 +129,7 @@ static void drop_former_links(struct node *n, const struct peer_set *set)
         if (peer_set_contains(set, link->id)) {
             continue;
         }
-        snapshot_send_stop(n, &link->stream);
+        n->peers.stop_stream(n, &link->stream);
         link->up = false; /* The transport reports no link-down event for removed peers. */
         if (!link->reading && !link->stream.reading) {
             free_link(link);

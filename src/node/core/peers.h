@@ -48,7 +48,11 @@ struct peer_link {
 /* The members in the log and those in the roster can be disjoint. */
 enum { PEER_LINKS_MAX = 2 * RAFT_MEMBERS_MAX };
 
+/* Ends the snapshot transfer to a peer. A higher layer provides it, because it owns the streams. */
+typedef void peers_stop_stream_fn(struct node *n, struct snapshot_stream *s);
+
 struct peers {
+    peers_stop_stream_fn *stop_stream; /* Called for a peer that has left the set. */
     uint32_t links_count;
     struct peer_link *links[PEER_LINKS_MAX];
     struct wire_entry *entries; /* Scratch array for building a message. */
@@ -61,7 +65,7 @@ struct peers {
     struct bytes chunk; /* Snapshot chunk being sent. */
 };
 
-void peers_init(struct peers *s);
+void peers_init(struct peers *s, peers_stop_stream_fn *stop_stream);
 void peers_close(struct node *n);
 /* Discards the appends that wait for a disk read. */
 void peers_drop_held(struct peer_link *link);
