@@ -429,5 +429,6 @@ def is_settled(status, leader):
         and status["last_applied"] >= leader["last_index"]
         and members(status) == members(leader)
         and all(peer["online"] for peer in status["peers"])
+        and not (status["deployed_apps"] and status.get("is_starting_apps"))
         and not any(problem["code"] in STARTUP_PROBLEMS for problem in status["problems"])
     )
