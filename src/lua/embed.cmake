@@ -4,7 +4,8 @@
 # (except the editor annotations) and of the bundled scripts. When run with cmake -P and the
 # variables ROOT, OUT, SYMBOL and FILES, it generates one table.
 #
-# The assembler reads the files itself, because compiling them as C arrays takes seconds.
+# The assembler reads the files itself, because compiling them as C arrays takes seconds. They
+# have their own section, which os/process/memory_lock.c omits.
 if(CMAKE_SCRIPT_MODE_FILE)
     set(contents "")
     set(rows "")
@@ -15,7 +16,7 @@ if(CMAKE_SCRIPT_MODE_FILE)
         file(SHA1 ${ROOT}/${file} hash) # Makes an edit visible to compiler caches.
         string(CONFIGURE [[
 extern const unsigned char @label@[] __attribute__((visibility("hidden")));
-__asm__(".pushsection .rodata\n"
+__asm__(".pushsection embedded_text, \"a\"\n"
         "@label@: .incbin \"@ROOT@/@file@\" /* @hash@ */\n"
         ".byte 0\n"
         ".popsection");

@@ -17,6 +17,24 @@ static int lock_range(uintptr_t address, size_t size_bytes)
     return mlock((const void *)address, size_bytes) == 0 ? 0 : errno;
 }
 
+/* The linker defines the bounds of the section that holds the embedded files; see lua/embed.cmake.
+ * Both are NULL in a program without them. */
+extern const char embedded_start[] __asm__("__start_embedded_text") __attribute__((weak));
+extern const char embedded_end[] __asm__("__stop_embedded_text") __attribute__((weak));
+
+/* Locks a segment without the embedded files, which no supervisor reads. They would take more than
+ * a third of the usual RLIMIT_MEMLOCK. Returns 0 or an errno value. */
+static int lock_segment(uintptr_t start, uintptr_t end)
+{
+    uintptr_t gap_start = (uintptr_t)embedded_start;
+    uintptr_t gap_end = (uintptr_t)embedded_end;
+    if (gap_start < start || gap_end > end) {
+        return lock_range(start, end - start);
+    }
+    int errnum = lock_range(start, gap_start - start);
+    return errnum != 0 ? errnum : lock_range(gap_end, end - gap_end);
+}
+
 static bool has_address(const struct dl_phdr_info *object, uintptr_t address)
 {
     for (size_t i = 0; i < object->dlpi_phnum; i++) {
@@ -45,7 +63,8 @@ static int lock_object_if_needed(struct dl_phdr_info *object, size_t size, void 
     for (size_t i = 0; i < object->dlpi_phnum && errnum == 0; i++) {
         const ElfW(Phdr) *segment = &object->dlpi_phdr[i];
         if (segment->p_type == PT_LOAD) {
-            errnum = lock_range(object->dlpi_addr + segment->p_vaddr, segment->p_filesz);
+            uintptr_t start = object->dlpi_addr + segment->p_vaddr;
+            errnum = lock_segment(start, start + segment->p_filesz);
         }
     }
     return errnum;
