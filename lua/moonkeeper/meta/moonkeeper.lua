@@ -475,7 +475,7 @@ function mk.raft.snapshot(ms) end
 ---@field value any New value ("set").
 ---@field version integer? New version ("set").
 ---@field created integer? Log index at which the key was created ("set").
----@field changes integer? Number of writes to the key ("set").
+---@field changes integer? Number of writes, so 1 for a new key ("set").
 ---@field lease integer? ID of the attached lease ("set").
 ---@field ttl_ms integer? TTL of the key ("set").
 ---@field previous mk.KvRecord? Record before the change.
@@ -512,7 +512,7 @@ function Watch:close() end
 ---@field value any New value ("set").
 ---@field version integer? New version ("set").
 ---@field created integer? Log index at which the key was created ("set").
----@field changes integer? Number of writes to the key ("set").
+---@field changes integer? Number of writes, so 1 for a new key ("set").
 ---@field lease integer? ID of the attached lease ("set").
 ---@field ttl_ms integer? TTL of the key ("set").
 ---@field err mk.Error? Set instead of `value` if decoding would use over a quarter of the script's memory.
