@@ -66,6 +66,7 @@ void feed_receive(struct script_host *host, struct inbox_batch *batch)
     }
     feed->floor = max_u64(feed->floor, batch->commits_floor);
     feed->last_index = batch->commits_last;
+    feed->is_open = has_started || feed->last_index > atomic_load(&feed->replay_index);
     if (has_started != feed->has_started) {
         manager_notify(host); /* A new member has to save its start_index. */
     }
@@ -315,7 +316,7 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
     struct script_host *host = hook->app->host;
     struct feed *feed = &host->feed;
     struct feed_cursor *cursor = &hook->commits.cursor;
-    if (feed_awaits_read(hook) || !feed_find_start(hook)) {
+    if (feed_awaits_read(hook) || !feed_find_start(hook) || !feed->is_open) {
         return false;
     }
     if (has_batch(cursor)) {

@@ -3,7 +3,10 @@
  * The node pushes each applied entry that matches the filter of any hook into a window. The window
  * is only a cache: when it is full, its oldest entries are evicted. A hook that has fallen behind
  * the window reads batches from the log until it has caught up, so no hook waits for another. If the
- * log no longer has the entries, the hook receives a gap in their place. */
+ * log no longer has the entries, the hook receives a gap in their place.
+ *
+ * A restarted node applies its log before it has found a leader. Hooks wait for one, because their
+ * reads and writes would fail, and they would take a future leader for a follower. */
 #ifndef MK_SCRIPT_HOOKS_FEED_H
 #define MK_SCRIPT_HOOKS_FEED_H
 
@@ -51,6 +54,7 @@ struct feed {
     /* The window has all entries in (floor, last_index] that matched a filter when they arrived. */
     uint64_t floor, last_index;
     bool has_started; /* the node has caught up */
+    bool is_open;     /* it has caught up, or has applied an entry beyond its recovered log */
 
     /* One read at a time is sent to the node. */
     uint64_t tickets;          /* last value given to a feed_cursor.ticket */

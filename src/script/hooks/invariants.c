@@ -159,7 +159,7 @@ static void check_commit_delivery(const struct hook *hook)
     if (hook->commits.is_durable && (p == NULL || p->awaits_save || host_is_shutting_down(host))) {
         return;
     }
-    if (is_idle(hook) && cursor->ticket == 0 && !cursor->awaits_start) {
+    if (host->feed.is_open && is_idle(hook) && cursor->ticket == 0 && !cursor->awaits_start) {
         ASSERT(cursor->next_index > host->feed.last_index);
     }
 }

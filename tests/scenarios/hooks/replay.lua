@@ -34,6 +34,21 @@ t.describe("after a restart", function()
     SIM
   )
 
+  t.it("a commit hook receives nothing until its node has a leader", function()
+    local c <close> = t.cluster { scripts = SCRIPTS }
+    c:start()
+    c:wait_leader()
+    set(c, "a")
+    c:run_for(5000) -- The node will apply the entry at its next start.
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
+    c:restart(1)
+    t.eq(seen(c, 1).hook_from, "")
+    c:restart(2)
+    t.eq(seen(c, 1).hook_from, "a")
+  end, { modes = { "sim" } })
+
   t.it("the watch of a deployed app starts only after its node has caught up [slow]", function()
     local c <close> = t.cluster {}
     c:start()
