@@ -66,9 +66,11 @@ static void finish(struct node *n)
 static bool has_current_state(const struct node *n)
 {
     const raft_index applied = n->apply.last_applied;
+    const raft_term term = raft_current_term(n->raft);
+    /* A snapshot chunk also names the leader, but only an append reports its commit index. */
+    const bool knows_goal = node_is_leader(n) || n->catch_up.term == term;
     struct machine_info first;
-    return applied >= n->catch_up.index &&
-           raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
+    return knows_goal && applied >= n->catch_up.index && raft_term_at(n->raft, applied) == term &&
            (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
 }
 

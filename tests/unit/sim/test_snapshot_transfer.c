@@ -30,7 +30,7 @@ static struct large setup_large(uint64_t seed)
     cluster_boot_all(x.c);
     x.leader = cluster_await_leader(x.c, 5 * SECOND);
     assert_true(x.leader != CLUSTER_NO_HOST);
-    assert_true(cluster_run(x.c, SECOND));
+    assert_true(cluster_run(x.c, 5 * SECOND)); /* The watermarks then cover the leader's no-op. */
     x.victim = follower_of(x.leader);
     x.other = third(x.leader, x.victim);
     sim_process_terminate(cluster_host(x.c, x.victim), SIM_END_KILLED);
@@ -128,6 +128,24 @@ static bool victim_knows_leader(struct cluster *c, void *arg)
     const struct large *x = arg;
     const struct node *n = sim_process_node(cluster_host(c, x->victim));
     return n != NULL && raft_leader(n->raft) != 0;
+}
+
+/* A chunk names the leader, but not its commit index, and can arrive before the first append. */
+static void chunk_does_not_end_the_catching_up(void **state)
+{
+    (void)state;
+    struct large x = setup_large(1);
+    struct sim_process *victim = cluster_host(x.c, x.victim);
+    sim_process_restart(victim);
+    run_until_chunk(&x, 4);
+    sim_process_terminate(victim, SIM_END_KILLED);
+    sim_process_restart(victim);
+    assert_true(run_until(x.c, victim_knows_leader, &x, 20 * SECOND));
+    while (applied(x.c, x.victim) < x.index) {
+        assert_false(node_has_caught_up(sim_process_node(victim)));
+        assert_true(world_step(cluster_world(x.c), UINT64_MAX));
+    }
+    finish_large(&x);
 }
 
 /* A power loss does not close connections, so the leader retransmits until it detects the dead link.
@@ -485,6 +503,7 @@ static void install_causes_a_gap(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(chunk_does_not_end_the_catching_up),
         cmocka_unit_test(transfer_resumes_after_crash_at_any_chunk),
         cmocka_unit_test(transfer_resumes_after_power_loss_at_any_chunk),
         cmocka_unit_test(transfer_resumes_under_new_leader),
