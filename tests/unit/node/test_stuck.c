@@ -17,11 +17,17 @@ static bool should_crash(void *ctx, uint32_t host, const struct entry *entry)
            memmem(entry->payload.data, entry->payload.size, "deadly", 6) != NULL;
 }
 
-static struct cluster *start(struct poison *p)
+static struct cluster_options poisoned_defaults(struct poison *p)
 {
     struct cluster_options o = cluster_defaults(7);
     o.should_crash = should_crash;
     o.should_crash_ctx = p;
+    return o;
+}
+
+static struct cluster *start(struct poison *p)
+{
+    struct cluster_options o = poisoned_defaults(p);
     return rig_start_with(&o);
 }
 
@@ -323,7 +329,9 @@ static void blocking_query_does_not_observe_a_rollback(void **ctx)
     (void)ctx;
     static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]";
     struct poison p = {.hosts = 6};
-    struct cluster *c = start(&p);
+    struct cluster_options o = poisoned_defaults(&p);
+    o.cache_bytes_max = 1; /* The replay must wait for the disk, so that the query can run. */
+    struct cluster *c = rig_start_with(&o);
     make_leader(c, 0);
     assert_int_equal(rig_call(c, 0, "snapshot", "[]").err, ERR_OK);
     assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);

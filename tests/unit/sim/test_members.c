@@ -195,6 +195,9 @@ static void leader_removal_completes_after_full_restart(void **state)
         assert_true(cluster_change(c, 1, leave) != ERR_OK);
         for (uint32_t i = 0; i < 2; i++) {
             sim_process_terminate(cluster_host(c, i), SIM_END_KILLED);
+            /* Without this file, a node does not know that any configuration is committed. */
+            const struct fs_port *fs = sim_fs_port(sim_process_disk(cluster_host(c, i)));
+            assert_int_equal(fs->v->remove(fs->ctx, "watermark"), ERR_OK);
             sim_process_restart(cluster_host(c, i));
         }
         sim_net_heal(cluster_net(c));
