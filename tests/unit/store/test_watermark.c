@@ -21,8 +21,11 @@ static void missing_last_segment_is_corruption(void **state)
     for (uint64_t seed = 1; seed <= 20; seed++) {
         struct rig r;
         open_filled_store(&r, seed);
-        probe(&r, 30, 1); /* The power cut may tear this write. */
+        probe(&r, 30, 1);
         rig_crash(&r, true);
+        if (seed % 2 == 0) { /* The power cut has torn the probe's write to the second slot. */
+            assert_true(sim_fs_flip(r.sim, "watermark", 4096, 0x40));
+        }
         delete_file(&r, THIRD);
         assert_refused(&r, THIRD " is missing");
     }
