@@ -18,6 +18,7 @@ local timer = {}
 ---@field name string? Name of a durable timer.
 ---@field call mk.Task? The call of a durable timer whose outcome has yet to be stored.
 ---@field is_canceled_by_call boolean? True if that call has canceled the timer, and counts as made.
+---@field is_canceled_after_call boolean? True if that call had succeeded when cancel() was called.
 ---@field line string? Line of the script that has created it, if it is listed in `unfired`.
 ---@field unfired table<string, true>? The `unfired_timers` of the enclosing lease, until the first call.
 local Timer = {}
@@ -52,6 +53,13 @@ local function is_in_call(self)
   return call and not core.is_canceled(call) and core.lookup_inherited { [call] = true }
 end
 
+-- Returns true if the call of a durable timer has succeeded. If the timer's task has been canceled,
+-- the call may have returned after holder:release(), or have lost its own tasks.
+local function has_call_succeeded(self)
+  local call = self.call
+  return call and call:is_done() and not core.failed(call) and not core.is_canceled(self.task)
+end
+
 function Timer:cancel()
   if self.is_canceled then
     return
@@ -66,6 +74,7 @@ function Timer:cancel()
     self.is_canceled_by_call = true
     self.call:cancel("timer canceled")
   else
+    self.is_canceled_after_call = has_call_succeeded(self)
     self.task:cancel("timer canceled")
   end
 end
@@ -113,11 +122,6 @@ local function describe_failure(call)
   return nil
 end
 
--- Returns true if the call of a durable timer, which has not failed, need not be repeated.
-local function counts_as_made(self)
-  return self.is_canceled_by_call or (self.call:is_done() and not core.failed(self.call))
-end
-
 -- A durable timer stores the start of its last successful call in the cluster, so that its schedule
 -- continues on the next holder of the work; see timer/record.lua.
 local function run_durable(self, ms, fn, work)
@@ -135,7 +139,7 @@ local function run_durable(self, ms, fn, work)
     local failure = self.call and describe_failure(self.call)
     if failure then
       record:store_failure(failure)
-    elseif self.call and counts_as_made(self) then
+    elseif self.call and (self.is_canceled_by_call or self.is_canceled_after_call) then
       record:try_store(start_ms)
     end
   end)
@@ -149,8 +153,8 @@ local function run_durable(self, ms, fn, work)
     if failure then
       self.call = nil
       record:store_failure(failure)
-    elseif counts_as_made(self) then
-      record:store(start_ms) -- If this task is canceled meanwhile, its deferred function writes.
+    elseif self.is_canceled_by_call or not core.failed(call) then
+      record:store(start_ms) -- If the timer is canceled meanwhile, the deferred function writes.
     end
     self.call = nil
   end)

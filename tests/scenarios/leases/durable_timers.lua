@@ -381,6 +381,34 @@ t.it("counts a call that cancels the timer and ends the enclosing block [slow]",
   t.eq(#source_app.list_notes(cluster), 3)
 end, LONG)
 
+for _, work in ipairs { "while_leader", "singleton" } do
+  t.it(("in mk.%s repeats a call that releases and then returns [slow]"):format(work), function()
+    local source = [[mk.%s("digest", function(holder)
+      local _ <close> = mk.timer.every(20000, function()
+        if mk.kv.set("once", true, { if_version = 0 }) then return holder:release() end
+        note "call"
+      end, { durable = "d" })
+      idle()
+    end)]]
+    local cluster <close> = source_app.start(source:format(work), {}, 3)
+    cluster:run_for(25000)
+    t.eq(source_app.list_notes(cluster), { "call" })
+  end, LONG)
+end
+
+t.it("repeats a call whose function has returned if its task is interrupted [slow]", function()
+  local source = [[mk.while_leader("digest", function()
+    mk.timer.every(20000, function()
+      mk.task.spawn(function() mk.task.sleep(3000) note "done" end)
+    end, { durable = "d" })
+  end)]]
+  local cluster <close> = source_app.start(source, {}, 3)
+  cluster:run_for(21000)
+  t.ok(cluster:transfer())
+  cluster:run_for(5000)
+  t.eq(source_app.list_notes(cluster), { "done" })
+end, LONG)
+
 t.it("repeats an interrupted call whose cleanup cancels the timer [slow]", function()
   local source = [[mk.while_leader("digest", function()
     local timer
