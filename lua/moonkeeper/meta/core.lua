@@ -807,6 +807,11 @@ function core.request_records(...) end
 ---@return any ...
 function core.reset_budget(...) end
 
+-- reset_tenure_age(): makes the age of the current task's tenure, if any, count from now
+-- (src/script/api/lead.c)
+---@return any ...
+function core.reset_tenure_age(...) end
+
 -- restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended
 -- (src/script/api/lead.c)
 ---@return any ...

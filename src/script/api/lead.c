@@ -176,6 +176,16 @@ static int core_restart_tenure(lua_State *L)
     return 0;
 }
 
+/* reset_tenure_age(): makes the age of the current task's tenure, if any, count from now */
+static int core_reset_tenure_age(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    if (host->current != NULL && host->current->lead != NULL) {
+        host->current->lead->call_start_us = host_now_us(host);
+    }
+    return 0;
+}
+
 /* ---- declared work (app_is_declaring()) ------------------------------------------------------ */
 
 /* is_deploying_settings() -> true while a deployed app applies the settings of a version in place */
@@ -231,6 +241,7 @@ void api_lead_add(lua_State *L)
         {"abandon_cleaner", core_abandon_cleaner},
         {"has_tenure", core_has_tenure},
         {"restart_tenure", core_restart_tenure},
+        {"reset_tenure_age", core_reset_tenure_age},
         {"is_deploying_settings", core_is_deploying_settings},
         {"is_declaring", core_is_declaring},
         {"wrap_declared_leader_work", core_wrap_declared_leader_work},

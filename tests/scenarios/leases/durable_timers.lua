@@ -325,6 +325,18 @@ t.it("ends its delay for new settings that do not restart the work [slow]", func
   t.eq({ #c:programs "send", count_reports() }, { 8, 0 })
 end, LONG)
 
+t.it("in mk.while_leader leaves a failing host however long its delay is [slow]", function()
+  local _ <close> = start_backoff(function()
+    deploy("while_leader", 150)
+  end)
+  local broken = c:wait_leader()
+  c:program("send", { run_ms = 10 })
+  c:program("send", { run_ms = 10, code = 1, node = broken.id })
+  c:run_for(400000)
+  t.ne(c:wait_leader().id, broken.id)
+  t.eq(count_reports(), 0)
+end, LONG)
+
 -- ---- cancellation within a call -----------------------------------------------------------------
 
 for name, step in pairs {

@@ -170,6 +170,8 @@ function Record:back_off(max_ms)
   -- A deployment of new settings can change the version without restarting the work.
   while core.now_ms() < until_ms and find_backoff(self) do
     core.sleep_until(math.min(until_ms, core.now_ms() + RETRY_MS))
+    -- Leader-only work that merely waits has not recovered, or it would never leave a broken host.
+    core.reset_tenure_age()
   end
 end
 
