@@ -44,11 +44,14 @@ function raft.propose(machine, cmd, args, opts)
   else
     result, err = send("propose", machine, cmd, args, opts)
   end
+  -- A subscription needs the cause of a conflict that its handler returns.
   if not err then
+    if machine == "kv" then
+      conflicts.note_success(args, result)
+    end
     return result
   end
   if machine == "kv" then
-    -- A subscription needs the cause of a conflict that its handler returns.
     conflicts.note(args, err)
   end
   return nil, err

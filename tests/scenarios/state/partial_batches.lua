@@ -288,6 +288,30 @@ t.it("a lost update does not divide a transaction that was handled as a whole [s
   t.eq(count_changes("mk.task.map(batch, 2, tostring) and assert(add(2))", send), { 12, "2 2" })
 end)
 
+t.it("a map keeps its whole transaction if another writer causes the conflict [slow]", function()
+  for _, ending in ipairs { "assert(ok, err)", "if not ok then return nil, err end" } do
+    local source = [[
+      local function copy(change)
+        local _, _, record = assert(mk.kv.get("out/" .. change.key))
+        mk.task.sleep(100)
+        return mk.kv.set("out/" .. change.key, 1, { if_version = record.version })
+      end
+      mk.kv.subscribe("s", "in/", function(batch)
+        local ok, err = mk.task.map(batch, 2, copy)
+        %s
+        note(#batch)
+      end)]]
+    local c <close> = app.start(source:format(ending))
+    t.ok(c:propose("kv", "set", { key = "out/in/1", value = 0 }))
+    t.ok(c:propose("kv", "set", { key = "out/in/2", value = 0 }))
+    write_together(c, 1, 2)
+    c:run_for(50)
+    t.ok(c:propose("kv", "set", { key = "out/in/2", value = 0 }))
+    c:run_for(2000)
+    t.eq(list_handled(c), "2")
+  end
+end)
+
 t.it("a change of a split transaction is repeated after its own lost update [slow]", function()
   local c <close> = app.start [[
     local losses = 3
@@ -296,7 +320,8 @@ t.it("a change of a split transaction is repeated after its own lost update [slo
         note(change.key)
         if change.key == "in/1" and losses > 0 then
           losses = losses - 1
-          return mk.kv.delete("in/1", { if_version = 1 })
+          assert(mk.kv.delete "out")
+          return mk.kv.delete("out", { if_version = 1 })
         end
       end)
     end)]]

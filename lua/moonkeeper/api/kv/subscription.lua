@@ -198,10 +198,14 @@ local function is_one_transaction(items)
   return items[1].index == items[#items].index
 end
 
--- Returns true if the items can be delivered in smaller parts after a lost update. Only a map over
--- all changes shows that the handler treats those of one transaction independently.
-local function can_split(items, is_from_map)
-  return not is_one_transaction(items) or (#items > 1 and is_from_map)
+-- Returns true if the items can be delivered in smaller parts after a lost update. A handler may
+-- rely on whole transactions, so one is divided only if the calls of a map over all changes defeat
+-- each other. A repetition cures the conflict with another writer.
+local function can_split(items, err, is_from_map)
+  if not is_one_transaction(items) then
+    return true
+  end
+  return #items > 1 and is_from_map and conflicts.may_be_self_inflicted(err)
 end
 
 -- Notes in `consumer.must_split` whether the handler has raised a lost update that calls for a
@@ -213,7 +217,7 @@ function RaisedConflict:__close(err)
   if conflicts.is_lost_update(err) then
     local is_from_map = core.map_errors()[self.changes] == err
       or conflicts.has_ended_map(err, self.changes)
-    self.consumer.must_split = can_split(self.items, is_from_map)
+    self.consumer.must_split = can_split(self.items, err, is_from_map)
   end
 end
 
@@ -256,7 +260,7 @@ function Consumer:call_handler(items, is_partial)
     end
     return SPLIT
   end
-  if can_split(items, is_from_map) then
+  if can_split(items, err, is_from_map) then
     return SPLIT
   end
   core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
