@@ -337,6 +337,23 @@ t.it("in mk.while_leader leaves a failing host however long its delay is [slow]"
   t.eq(count_reports(), 0)
 end, LONG)
 
+t.it("leaves a failing host after a long delay despite restart_in_place [slow]", function()
+  local source = [[mk.singleton("digest", function()
+    mk.timer.every(700000, function()
+      local broken = mk.kv.get "broken"
+      mk.kv.set("last", mk.info().id)
+      assert(broken and broken ~= mk.info().id)
+      note "call"
+    end, { durable = "d" })
+  end, { restart_in_place = true })]]
+  local cluster <close> = source_app.start(source, {}, 3)
+  cluster:run_for(2000000)
+  local last = t.ok(cluster:query("kv", "get", { key = "last" })).value
+  t.ok(cluster:propose("kv", "set", { key = "broken", value = last }))
+  cluster:run_for(1400000)
+  t.eq(source_app.list_notes(cluster)[1], "call")
+end, LONG)
+
 -- ---- cancellation within a call -----------------------------------------------------------------
 
 for name, step in pairs {

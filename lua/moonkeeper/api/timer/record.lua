@@ -135,6 +135,9 @@ function Record:store_failure(text)
     state.error = text
   end
   local earlier = find_backoff(self)
+  if earlier and type(self.holder) == "table" then
+    self.holder.is_relapse = true -- The delay can outlast the singleton's memory of the failure.
+  end
   state.backoff = {
     app_version = core.info().app_version,
     count = earlier and earlier.count + 1 or 1,

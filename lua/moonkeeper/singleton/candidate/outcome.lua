@@ -34,6 +34,7 @@ local state = require "moonkeeper.singleton.candidate.state"
 ---@field pause_ms integer? Time for which this node does not compete after a resignation or a restart.
 ---@field verdict "failed"|"retried"? Set once the tenure is found to have failed. "retried" means that the
 --- work also restarts on this node at once.
+---@field is_relapse boolean? True if a durable timer has failed again after its delay.
 ---@field is_kept boolean? True once this tenure has kept the singleton.
 ---@field is_release_reported boolean? True once the event history has the release.
 
@@ -121,7 +122,7 @@ local function judge(self, held)
   held.verdict = "failed"
   -- These describe the time before this failure, so they must precede its record.
   local has_failed_recently = has_failed_within(self, failures.RECENT_MS)
-  local is_relapse = has_failed_within(self, stability.RELAPSE_MS)
+  local is_relapse = held.is_relapse or has_failed_within(self, stability.RELAPSE_MS)
   local has_stayed_up = self.stable_token == held.token
   local record = record_failure(self, held, reason)
   -- The backoff grows only while futile tenures follow each other closely.
