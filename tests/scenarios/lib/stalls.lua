@@ -158,6 +158,7 @@ end
 function Stalls:stall(kind, ms)
   prepare(self, kind.victims.leader)
   kind.inject(self.c, kind.victims.ids, ms)
+  self.c:run_for(100) -- A stalled leader steps down only once it runs again.
   self.c:wait_leader(20000)
   self.c:run_for(4000)
 end
