@@ -31,7 +31,8 @@ TIMEOUT = 30
 SHORT_TIMEOUT = 3  # for the states in which a command waits in vain
 OVERRUN = 1.4  # Part of --timeout that a command may take. Waiting twice takes at least 1.5.
 TIMINGS = 3
-CROWD = 56  # Commands that run at once. The local socket accepts 64 connections.
+# Commands that run at once. Each can have two of the 64 connections that the local socket accepts.
+CROWD = 30
 SLEEP = 'argv = { "sleep", "600" }'
 FILES = {
     "shop.lua": """local mk = require "moonkeeper"
