@@ -468,6 +468,31 @@ t.it("repeats a call that cancels the timer and then fails [slow]", function()
   t.eq(#source_app.list_notes(cluster), 4, "at 20, 21, 23 and 27 s")
 end, LONG)
 
+t.it("can be replaced after every change of any key [slow]", function()
+  local cluster <close> = source_app.start [[mk.while_leader("digest", function()
+    local watch <close> = mk.kv.watch ""
+    while true do
+      local _ <close> = mk.timer.every(20000, function() note "call" end, { durable = "d" })
+      note(watch:next().key)
+    end
+  end)]]
+  cluster:run_for(21000)
+  t.eq(source_app.list_notes(cluster), { "mk.timer/app/d", "call", "mk.timer/app/d" })
+end, LONG)
+
+t.it("creates a deleted key again when it is replaced [slow]", function()
+  local cluster <close> = source_app.start [[mk.while_leader("digest", function()
+    for _ = 1, 2 do
+      local _ <close> = mk.timer.every(20000, print, { durable = "d" })
+      mk.task.sleep(1000)
+      note(mk.kv.get "mk.timer/app/d" ~= nil)
+      assert(mk.kv.delete "mk.timer/app/d")
+    end
+  end)]]
+  cluster:run_for(3000)
+  t.eq(source_app.list_notes(cluster), { true, true })
+end, LONG)
+
 -- ---- shared names -------------------------------------------------------------------------------
 
 local function count_sharing()
@@ -514,6 +539,70 @@ for _, n in ipairs { 1, 3 } do
   end, LONG)
 end
 
+-- Starts the singletons a and b, each of which has a timer "d" while its key NAME/on is true.
+local function start_switched_timers()
+  start_empty(3)
+  local source = [[for _, name in ipairs { "a", "b" } do
+    mk.singleton(name, function()
+      local timer
+      mk.kv.follow(name .. "/", function(key, is_on)
+        if key and timer then timer:cancel() end
+        if is_on then timer = mk.timer.every(60000, print, { durable = "d" }) end
+      end)
+    end)
+  end]]
+  t.ok(c:deploy("app", SOURCE, { config = { source = source }, trial_ms = 0 }))
+  return c
+end
+
+local function count_sharing_after(key, value)
+  t.ok(c:propose("kv", "set", { key = key, value = value }))
+  c:run_for(4000)
+  return count_sharing()
+end
+
+t.it("reports a shared name after a timer is replaced, until one is canceled [slow]", function()
+  local _ <close> = start_switched_timers()
+  t.eq(count_sharing_after("b/on", false), 0)
+  t.eq(count_sharing_after("a/on", true), 0)
+  t.eq(count_sharing_after("b/on", true), 1)
+  t.eq(count_sharing_after("b/on", true), 1)
+  count_sharing_after("a/on", true)
+  c:run_for(60000)
+  t.gt(count_sharing(), 0, "after a call")
+  t.eq(count_sharing_after("b/on", false), 0)
+end, LONG)
+
+for _, work in ipairs { "while_leader", "singleton" } do
+  t.it(("in mk.%s writes its key once for each holder [slow]"):format(work), function()
+    local source = [[mk.%s("digest", function(holder)
+      for _ = 1, 3 do
+        local _ <close> = mk.timer.every(60000, print, { durable = "d" })
+        mk.task.sleep(1000)
+      end
+      note(select(3, mk.kv.get "mk.timer/app/d").changes)
+      holder:release()
+    end)]]
+    local cluster <close> = source_app.start(source:format(work))
+    cluster:run_for(20000)
+    t.eq({ table.unpack(source_app.list_notes(cluster), 1, 2) }, { 1, 2 })
+  end, LONG)
+end
+
+t.it("does not spin with a rival if both are replaced after every change [slow]", function()
+  local cluster <close> = source_app.start [[for _, name in ipairs { "a", "b" } do
+    mk.singleton(name, function()
+      local watch <close> = mk.kv.watch "mk.timer/"
+      while true do
+        local _ <close> = mk.timer.every(20000, print, { durable = "d" })
+        note(watch:next().index)
+      end
+    end)
+  end]]
+  cluster:run_for(3000)
+  t.lt(#source_app.list_notes(cluster), 10)
+end, LONG)
+
 t.it("fails its trial if work on another node has its name [slow]", function()
   local _ <close> = start_empty(3)
   local source = [[
@@ -523,6 +612,16 @@ t.it("fails its trial if work on another node has its name [slow]", function()
   local config = { source = source:format(c:wait_leader().id % 3 + 1) }
   local _, err = c:deploy("app", SOURCE, { config = config, trial_ms = 5000 })
   t.match(tostring(err), 'share the durable timer "d"')
+end, LONG)
+
+t.it("fails its trial if new leader-only work has its name [slow]", function()
+  local _ <close> = start("while_leader", 3600, { n = 1 })
+  c:allow_errors "share the durable timer"
+  run_until_second(5)
+  local source = TIMER:format("while_leader", 3600000, "digest")
+  local config = { source = source .. source:gsub("digest", "other", 1) }
+  local _, err = c:deploy("app", SOURCE, { config = config, trial_ms = 5000 })
+  t.match(tostring(err), 'share the durable timer "digest"')
 end, LONG)
 
 t.it("does not report a timer that a deployment moves to other work [slow]", function()

@@ -13,6 +13,7 @@ local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local kv = require "moonkeeper.api.kv"
 local lease = require "moonkeeper.api.lease"
+local raft = require "moonkeeper.api.raft"
 local watch_sharing = require "moonkeeper.api.timer.sharing"
 
 local RETRY_MS = 1000
@@ -151,13 +152,22 @@ end
 --- Returns the time that has passed of the current interval. Creates the record if there is none.
 --- Call preserve_cluster_time() first.
 function Record:open()
-  local state = decode(repeat_request(self, function()
-    return kv.get(self.key)
-  end))
+  local found = repeat_request(self, function()
+    return raft.query("kv", "get", { key = self.key })
+  end)
+  local state = decode(found.value)
   set_state(self, state or { time_ms = core.cluster_time_ms() })
-  -- An existing record is written too, so that other work with this timer's name notices it.
-  local written = repeat_request(self, write)
-  core.spawn(watch_sharing, self, written.version + 1)
+  -- A record from an earlier holder or version is written too, so that other work with this timer's
+  -- name notices it. A write at every start would make a script spin that replaces its timer
+  -- whenever a key changes. The token is the log index at which the holder has begun.
+  local is_current = state
+    and found.version > self.holder.token
+    and state.app_version == core.info().app_version
+  if is_current then
+    core.spawn(watch_sharing, self, found.index + 1, state)
+  else
+    core.spawn(watch_sharing, self, repeat_request(self, write).version + 1)
+  end
   return math.max(0, core.cluster_time_ms() - self.state.time_ms)
 end
 

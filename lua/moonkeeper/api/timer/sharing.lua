@@ -4,6 +4,9 @@
 -- A timer writes its record when it starts, and then watches it. Of two timers, the one that has
 -- started first therefore sees a write of the other, which is its *rival*. A rival of another
 -- version is no mistake, because a deployment can rename the work or move the timer.
+--
+-- A timer that replaces another under the same holder and version does not write until its next
+-- call, so the report can pause until either timer has made a call.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local kv = require "moonkeeper.api.kv"
@@ -13,9 +16,8 @@ local CHECK_MS = 1000
 local AT_ONCE <const> = 0
 local LOCAL = { read = "local" }
 
--- Returns the timer.State that an event of the watch has from other work, or nil.
-local function find_rival(record, event)
-  local state = event and event.key == record.key and event.value
+-- Returns a value of the key if it is a timer.State from other work, or else nil.
+local function find_rival(record, state)
   if type(state) == "table" and state.work and state.work ~= record.work then
     return state
   end
@@ -39,15 +41,16 @@ local function report(record, rival)
 end
 
 --- Watches a timer.Record from this log index on. Reports a rival for as long as it runs.
-return function(record, from_index)
+---@param earlier timer.State? The state before that index, if the timer has not replaced it.
+return function(record, from_index, earlier)
   local watch <close> = kv.watch(record.key, { from_index = from_index })
-  local rival, is_reported
+  local rival, is_reported = find_rival(record, earlier), false
   while watch do
     local event, err = watch:next(rival and CHECK_MS)
     if not event and not (err and err.code == "timeout") then
       return -- The watch has failed, which must not stop the timer.
     end
-    rival = find_rival(record, event) or rival
+    rival = find_rival(record, event and event.key == record.key and event.value) or rival
     if rival and has_ended(rival) then
       rival, is_reported = nil, false
       callback.clear()
