@@ -174,7 +174,7 @@ t.describe("tasks", function()
     tasks.start(c)
     tasks.submit_copies(c, 2, { argv = { "long" }, retries = 1 })
     tasks.submit_copies(c, 20, { argv = { "works" }, retries = 1 })
-    c:explore { for_ms = 60000, max_faults = 1, runs = 16, faults = { "host_error" } }
+    c:explore { for_ms = 60000, max_faults = 1, runs = 48, faults = { "host_error" } }
     c:run_until(function()
       c:run_for(500)
       return tasks.count(c, "done") + tasks.count(c, "failed") == 22
