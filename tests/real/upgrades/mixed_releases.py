@@ -20,7 +20,7 @@ from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_binary  # noqa: E402
-from scheduling import needs_release, slow  # noqa: E402
+from scheduling import needs_release, slow, suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 45
@@ -100,10 +100,12 @@ KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 
 
 class MixedCluster:
-    """Three nodes that start with the newest release."""
+    """Three nodes that start with a release."""
+
+    RELEASE = NEWEST
 
     def setUp(self):
-        self.released = released_binary(NEWEST)
+        self.released = released_binary(self.RELEASE)
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts, SETTINGS)
@@ -538,6 +540,26 @@ class KvRules(MixedCluster, unittest.TestCase):
             self.lead(host)
             self.check_agreement(excessive)
             self.assertEqual(self.kv_version(), released_version)
+
+        self.install(self.n3, BINARY)
+        wait_until(lambda: self.kv_version() >= 5, TIMEOUT, "the upgrade of kv")
+        # The new version may be cheaper, but must accept every transaction that the old one did.
+        self.assertGreaterEqual(self.find_excessive_count(), excessive)
+        self.check_agreement(self.find_excessive_count())
+
+
+@slow
+@suite("long")
+class KvRulesOfRelease010(KvRules):
+    """The previous series differs from the newest release: its keys cannot expire."""
+
+    RELEASE = "0.10.0"
+
+    def test_keys_can_expire_only_after_the_upgrade(self):
+        self.token = self.cli("users", "add", "ann", "--write", "a/").strip()
+        for host in self.pair:
+            self.install(host, BINARY)
+        self.lead(self.n1)
         expiring = {"key": "a/ban", "value": 1, "ttl_ms": 100}
         for command, args in ("set", expiring), ("txn", {"ops": [{"op": "set", **expiring}]}):
             self.assertIn("until all nodes are upgraded", self.propose(self.n1, command, args))
@@ -546,9 +568,6 @@ class KvRules(MixedCluster, unittest.TestCase):
 
         self.install(self.n3, BINARY)
         wait_until(lambda: self.kv_version() >= 5, TIMEOUT, "the upgrade of kv")
-        # The new version may be cheaper, but must accept every transaction that the old one did.
-        self.assertGreaterEqual(self.find_excessive_count(), excessive)
-        self.check_agreement(self.find_excessive_count())
         self.assertIsNone(self.propose(self.n1, "set", expiring))
         wait_until(
             lambda: self.run_cli("kv", "get", "a/ban").returncode == 1, TIMEOUT, "the expiry"

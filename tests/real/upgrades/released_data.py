@@ -362,6 +362,10 @@ class Release010(Release06):
     archive = "0.10.0.tar.xz"
 
 
+class Release011(Release06):
+    archive = "0.11.0.tar.xz"
+
+
 class Release04(Release05):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True

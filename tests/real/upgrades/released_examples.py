@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "lib"))
 from command import BINARY, environment, main  # noqa: E402
-from releases import COMMITS, NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
+from releases import NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
 
 # Every 1.x release runs the examples of this release, and the scripts in its manual.
@@ -77,10 +77,7 @@ def is_settings(name, text):
 @cpu_bound
 class Examples(unittest.TestCase):
     def extract(self, release):
-        """Returns the source tree of a release. Until the baseline is pinned, that is this tree."""
-        is_current = f" VERSION {release} " in (SOURCE / "CMakeLists.txt").read_text()
-        if is_current and release not in COMMITS:
-            return SOURCE
+        """Returns the source tree of a release."""
         paths = "README.md", "conf", "lua", "scripts", "tests/scenarios"
         return extract_release(release, self.directory / "release", *paths)
 
