@@ -266,7 +266,7 @@ class Dashboard(unittest.TestCase):
         )  # The output is still open, and has the focus.
         self.assertEqual(self.browser.evaluate("document.activeElement.tagName"), "SUMMARY")
 
-        self.cli("kv", "put", "fail", "now")
+        self.cli("kv", "set", "fail", "now")
         self.visit("overview")
         self.expect("Problems", "job report did not succeed.* moonkeeper cron history report")
         background = "getComputedStyle(document.body).backgroundColor"

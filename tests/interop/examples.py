@@ -199,7 +199,7 @@ class Steps(Example):
             f'database = "{self.start_database()}", directory = "{self.directory}", url = "http://127.0.0.1:{port}", '
             "verify_after_ms = 500, retry_ms = 300",
         )
-        self.cli("kv", "put", "dump/active/monday", "new")
+        self.cli("kv", "set", "dump/active/monday", "new")
         wait_until(
             lambda: "curl failed" in self.cli("kv", "get", "dump/active/monday").stdout,
             TIMEOUT,

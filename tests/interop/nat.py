@@ -88,7 +88,7 @@ class Nat(unittest.TestCase):
                 f"{host.name} to reach all members",
             )
             done = moonkeeper(
-                "kv", "put", "key", "1", "-e", f"{host.host}:{CLIENT + offset}", env=outside
+                "kv", "set", "key", "1", "-e", f"{host.host}:{CLIENT + offset}", env=outside
             )
             self.assertEqual(done.returncode, 0, done.stderr)
             connection = http.client.HTTPSConnection(

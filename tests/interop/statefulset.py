@@ -233,7 +233,7 @@ class StatefulSet(unittest.TestCase):
         self.assert_refused(self.pods[0], USAGE, "bootstrap_until is not set")
         self.secrets["bootstrap"] = {"secret": os.urandom(32).hex(), "until": deadline(30)}
         self.roll_out(self.pods)
-        self.run_in(self.pods[0], "kv", "put", "color", "blue")
+        self.run_in(self.pods[0], "kv", "set", "color", "blue")
         self.run_in(self.pods[1], "status")
 
     def restart_with_new_addresses_and_no_secret(self):

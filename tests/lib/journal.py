@@ -56,7 +56,7 @@ class Writer(threading.Thread):
             "journal",
             "add",
             {"client": self.client_name, "item": item},
-            {"id": f"{self.client_name}-{item}", "timeout_ms": 2000},
+            {"idempotency_key": f"{self.client_name}-{item}", "timeout_ms": 2000},
         )
         self.retries += client.retries
         client.close()

@@ -60,7 +60,11 @@ class Work:
 
     def submit(self, **args):
         return self.call(
-            "propose", "mk.jobs", "submit", args, {"id": f"submit{time.monotonic_ns()}"}
+            "propose",
+            "mk.jobs",
+            "submit",
+            args,
+            {"idempotency_key": f"submit{time.monotonic_ns()}"},
         )["id"]
 
     def list_all(self, machine, query, field, **args):

@@ -159,7 +159,7 @@ class Upgrade(RoleTest):
         # No other node can take over this job, which must not hold up the upgrade.
         job = '{ name = "local", schedule = "0 0 29 2 *", nodes = { "n1" }, argv = { "true" } }'
         self.hosts.deploy("cron", "bundled:cron", f"return {{ jobs = {{ {job} }} }}")
-        first.sh("moonkeeper kv put color blue")
+        first.sh("moonkeeper kv set color blue")
 
         write_next_package(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
         second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")

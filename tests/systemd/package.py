@@ -97,13 +97,13 @@ class Package(HostsTest):
             env=ENVIRONMENT,
         ):
             try:
-                self.host.eventually("moonkeeper kv put by hand && moonkeeper kv get who")
+                self.host.eventually("moonkeeper kv set by hand && moonkeeper kv get who")
             finally:
                 self.host.sh("pkill --oldest -x moonkeeper")
 
     def start_service(self):
         self.host.sh("systemctl enable --now moonkeeper")
-        self.host.eventually("moonkeeper kv put color blue")
+        self.host.eventually("moonkeeper kv set color blue")
         self.wait_for_key("who", "moonkeeper")
 
     def kill_guardian(self):

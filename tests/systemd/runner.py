@@ -183,7 +183,7 @@ class Runner(HostsTest):
     def test_bundled_backup_uploads_under_the_account(self):
         self.hosts.each(f"install -d -o moonkeeper {BACKUPS}")
         self.hosts.nodes[0].sh(
-            "moonkeeper kv put padding $(seq -s , 20000)"
+            "moonkeeper kv set padding $(seq -s , 20000)"
         )  # exceeds a pipe's capacity
         self.deploy("bundled:backup", BACKUP % BACKUPS)
         host = self.wait_for_log("backup app")
@@ -209,7 +209,7 @@ class Runner(HostsTest):
         self.assertEqual(result.stdout, "held\n", result.stderr)
         host.sh("moonkeeper cron run j")
         host.eventually("moonkeeper cron history j | grep -w ok")
-        for command in "kv put a b", "kv get a", "users list", "lock singleton/service/web -- true":
+        for command in "kv set a b", "kv get a", "users list", "lock singleton/service/web -- true":
             self.assertIn("permission", run("app", command).stderr)
         self.assertIn("token", run("nobody", "lock db -- true").stderr)
 

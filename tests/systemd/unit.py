@@ -80,7 +80,7 @@ class Unit(HostsTest):
         self.deploy("cleanup", CLEANUP % command)
         for name in "own", "www-data":
             self.host.eventually(
-                f"moonkeeper kv get deferred/{name} && moonkeeper kv del deferred/{name}"
+                f"moonkeeper kv get deferred/{name} && moonkeeper kv delete deferred/{name}"
             )
 
     def guardian_pid(self):
@@ -168,12 +168,12 @@ class Unit(HostsTest):
         find_node = f"pgrep -P {guardian} -x moonkeeper"
         node = self.host.sh(find_node)
         self.host.sh(f"kill -STOP {node}")
-        self.host.eventually(f"{find_node} | grep -vx {node} && moonkeeper kv put a b")
+        self.host.eventually(f"{find_node} | grep -vx {node} && moonkeeper kv set a b")
         self.assertEqual(self.guardian_pid(), guardian)
 
         self.host.sh(f"kill -STOP {guardian}")
         poll(lambda: self.guardian_pid() not in ("0", guardian), "a new guardian")
-        self.host.eventually("moonkeeper kv put a b")
+        self.host.eventually("moonkeeper kv set a b")
         # The second node process was idle for the whole timeout.
         self.assertEqual(
             self.host.journal("--unit=moonkeeper").count("within the watchdog timeout"), 1
@@ -276,7 +276,7 @@ class Unit(HostsTest):
                         self.assertRegex(error, "systemd sandbox .*" + remedies[name])
                     else:
                         self.assertNotIn("sandbox", error)
-            self.host.sh("moonkeeper kv del errors")
+            self.host.sh("moonkeeper kv delete errors")
 
         self.host.sh(
             "systemctl enable --now moonkeeper-runner@www-data.socket moonkeeper-runner@www-data.service"

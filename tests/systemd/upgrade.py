@@ -125,7 +125,7 @@ class Customer(workloads.Activity):
             {"op": "set", "key": key, "value": number} for key in manual_apps.order_keys(number)
         ]
         self.orders[number] = self.work.call(
-            "propose", "kv", "txn", {"ops": writes}, {"id": f"order{number}"}
+            "propose", "kv", "txn", {"ops": writes}, {"idempotency_key": f"order{number}"}
         )["index"]
         self.record_progress()
 
@@ -378,9 +378,9 @@ class Upgrade(HostsTest):
         first = self.hosts.nodes[0]
         self.backed_up_items = self.journal.count
         first.sh(
-            """moonkeeper kv put written/before backup
+            """moonkeeper kv set written/before backup
             moonkeeper backup /opt/old.backup
-            moonkeeper kv put written/after backup"""
+            moonkeeper kv set written/after backup"""
         )
 
     # ---- The rolling upgrade

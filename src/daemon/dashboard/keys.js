@@ -72,7 +72,7 @@ function describeRecord(record, key) {
       aside: text.length > VALUE_CHARACTERS_MAX && muted(`first ${VALUE_CHARACTERS_MAX} characters`),
       commands: [
         command("Read", "kv", "get", ...operands(key)),
-        command("Change", "kv", "put", ...operands(key, "VALUE")),
+        command("Change", "kv", "set", ...operands(key, "VALUE")),
       ],
     }),
   ];

@@ -364,7 +364,7 @@ class Apps(unittest.TestCase):
             mk.task.spawn(fail)""",
         )
         self.deploy(self.script, "--config", config)
-        self.cli("kv", "put", "go", "1")
+        self.cli("kv", "set", "go", "1")
 
         def shown():
             return "".join(

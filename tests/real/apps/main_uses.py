@@ -97,7 +97,7 @@ class Hooks(DeploymentTest):
 
     def test_commit_hook_runs_on_every_node(self):
         self.deploy(HOOKS)
-        written = json.loads(self.cli("kv", "put", "color", "blue", "-o", "json"))
+        written = json.loads(self.cli("kv", "set", "color", "blue", "-o", "json"))
         self.wait_logged(self.cluster.nodes, "saw commit", written["version"])
 
     def test_election_hooks_report_the_successor_of_a_crashed_leader(self):

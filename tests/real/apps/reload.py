@@ -160,7 +160,7 @@ class Reload(unittest.TestCase):
         self.assertRegex(done.stdout, r"(?m)^n1 +app +started +1$")
         self.assertNotIn("restart", done.stdout)
         self.wait_log(node, "leader task started")
-        self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
+        self.assertEqual(self.cli(node, "kv", "set", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/hello") as r:
             self.assertEqual(r.read(), b"hello")
@@ -207,7 +207,7 @@ class Reload(unittest.TestCase):
             status,
             r'n1: cannot reload app "app", generation 1 is still running: \S*app.lua:2:',
         )
-        self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
+        self.assertEqual(self.cli(node, "kv", "set", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
         with open(node.config, "a") as f:
             f.write("}")
@@ -250,7 +250,7 @@ class Reload(unittest.TestCase):
         alert = r'app "app" runs its last good source.*app.lua:1:'
         wait_until(lambda: re.search(alert, self.cli(node, "status").stdout), 60, "the alert")
         wait_until(lambda: self.log(node).count("this is one") == 2, 60, "the saved copy to run")
-        self.assertEqual(self.cli(node, "kv", "put", "k", "v", "--timeout", "10s").returncode, 0)
+        self.assertEqual(self.cli(node, "kv", "set", "k", "v", "--timeout", "10s").returncode, 0)
         self.write(SCRIPT.replace("GEN", "two"))
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
         self.wait_log(node, "this is two")
@@ -263,7 +263,7 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "apps", "reload", "--timeout", "5s")
         self.assertEqual(done.returncode, 1)
         self.assertIn("not a regular file", done.stderr)
-        self.assertEqual(self.cli(node, "kv", "put", "k", "v").returncode, 0)
+        self.assertEqual(self.cli(node, "kv", "set", "k", "v").returncode, 0)
 
     def test_commits_are_delivered_once_across_reloads(self):
         node = self.start(SCRIPT.replace("GEN", "one"))

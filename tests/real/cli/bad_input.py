@@ -341,8 +341,8 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "status", "--timout", "1s", messages=["did you mean --timeout?"])
 
     def test_missing_and_superfluous_arguments(self):
-        self.assert_fails(USAGE, "kv", "put", "a", messages=["kv set KEY VALUE"])
-        self.assert_fails(USAGE, "kv", "del", messages=["kv delete KEY"])
+        self.assert_fails(USAGE, "kv", "set", "a", messages=["kv set KEY VALUE"])
+        self.assert_fails(USAGE, "kv", "delete", messages=["kv delete KEY"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
         self.assert_fails(USAGE, "kv", "watch", "--from", "1", messages=["--from-index"])
         self.assert_fails(
@@ -732,22 +732,22 @@ class Online(unittest.TestCase):
 
     def test_writes_are_visible_on_all_nodes(self):
         for i in range(3):
-            self.call(OK, "kv", "put", f"any/{i}", f"value {i}", node=i)
+            self.call(OK, "kv", "set", f"any/{i}", f"value {i}", node=i)
         for i in range(3):
             done = self.call(OK, "kv", "get", f"any/{(i + 1) % 3}", node=i)
             self.assertEqual(done.stdout, f"value {(i + 1) % 3}")
         done = self.call(OK, "kv", "list", "any/", "-o", "simple")
         self.assertEqual(done.stdout.split(), ["any/0", "any/1", "any/2"])
-        self.call(OK, "kv", "del", "any/0")
+        self.call(OK, "kv", "delete", "any/0")
         self.call(ERROR, "kv", "get", "any/0")
 
     def test_version_mismatch_is_a_conflict(self):
-        self.call(OK, "kv", "put", "once", "x", "--if-version", "0")
-        done = self.call(CONFLICT, "kv", "put", "once", "y", "--if-version", "0")
+        self.call(OK, "kv", "set", "once", "x", "--if-version", "0")
+        done = self.call(CONFLICT, "kv", "set", "once", "y", "--if-version", "0")
         self.assertIn("version", done.stderr)
         got = json.loads(self.call(OK, "kv", "get", "once", "-o", "json").stdout)
         self.assertEqual(got["value"], "x")
-        self.call(OK, "kv", "put", "once", "z", "--if-version", str(got["version"]))
+        self.call(OK, "kv", "set", "once", "z", "--if-version", str(got["version"]))
 
     def test_an_older_fencing_token_is_a_conflict(self):
         leader = self.cluster.nodes.index(self.cluster.wait_leader())
@@ -760,20 +760,21 @@ class Online(unittest.TestCase):
             )
 
         older, newer = token(("lock", "a:b")), token(("lock", "a:b"))
-        for change in (("put", "fenced", "x"), ("del", "fenced")):
+        for change in (("set", "fenced", "x"), ("delete", "fenced")):
             self.call(OK, "kv", *change, "--fence", f"a:b:{newer}")
             done = self.call(CONFLICT, "kv", *change, "--fence", f"a:b:{older}")
             self.assertIn("stale token", done.stderr)
             self.call(OK, "kv", *change, "--fence", f"another:{older}")
         self.call(
-            OK, "lock", "a:b", "--", BINARY, "kv", "put", "from-within", "x"
+            OK, "lock", "a:b", "--", BINARY, "kv", "set", "from-within", "x"
         )  # Inherits the endpoints.
         for wrong in ("", ":1", "a:", "a:x", "0", "a:0", "-1"):
             self.assertIn(
-                "LOCK:TOKEN", self.call(USAGE, "kv", "put", "fenced", "x", "--fence", wrong).stderr
+                "LOCK:TOKEN", self.call(USAGE, "kv", "set", "fenced", "x", "--fence", wrong).stderr
             )
         self.assertIn(
-            "--prefix", self.call(USAGE, "kv", "del", "fenced", "--prefix", "--fence", "a:1").stderr
+            "--prefix",
+            self.call(USAGE, "kv", "delete", "fenced", "--prefix", "--fence", "a:1").stderr,
         )
 
     def test_list_is_complete_and_escapes_control_characters(self):
@@ -796,7 +797,7 @@ class Online(unittest.TestCase):
 
     def test_integers_and_structure_survive_json(self):
         text = '{"big":9007199254740993,"list":[],"map":{"a":[1,-2,2.5,true,null]}}'
-        self.call(OK, "kv", "put", "json", text, "--json")
+        self.call(OK, "kv", "set", "json", text, "--json")
         got = json.loads(self.call(OK, "kv", "get", "json", "-o", "json").stdout)
         self.assertEqual(got["value"], json.loads(text))
 
@@ -875,7 +876,7 @@ class Online(unittest.TestCase):
                 [
                     BINARY,
                     "kv",
-                    "put",
+                    "set",
                     "stdin",
                     *args,
                     "-e",
@@ -893,7 +894,7 @@ class Online(unittest.TestCase):
 
     def test_stored_text_cannot_control_a_terminal(self):
         hostile = "tty/\x1b]0;x\x07\r\x9b2J"
-        self.call(OK, "kv", "put", hostile, hostile)
+        self.call(OK, "kv", "set", hostile, hostile)
         for args in (
             ["get", hostile],
             ["get", hostile, "-o", "json"],
@@ -921,7 +922,7 @@ class Online(unittest.TestCase):
             for flags in [], ["-o", "simple"]:
                 endpoint = ["-e", f"127.0.0.1:{self.cluster.nodes[0].client}", *flags]
                 subprocess.run(
-                    [BINARY, "kv", "put", "bytes", "-", *endpoint],
+                    [BINARY, "kv", "set", "bytes", "-", *endpoint],
                     input=value,
                     check=True,
                     env=environment(),
@@ -941,7 +942,7 @@ class Online(unittest.TestCase):
             (node.http, "this is the HTTP port"),
             (node.peer, "this is the peer port"),
         ):
-            done = moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{port}", timeout=3)
+            done = moonkeeper("kv", "set", "a", "b", "-e", f"127.0.0.1:{port}", timeout=3)
             self.assertEqual(done.returncode, UNREACHABLE, done.stderr)
             self.assertIn("rejected the request", done.stderr)
             self.assertIn(messages, done.stderr)
@@ -965,7 +966,7 @@ class Online(unittest.TestCase):
                 return rejection.code
 
     def test_http_error_statuses(self):
-        self.call(OK, "kv", "put", "there", "x")
+        self.call(OK, "kv", "set", "there", "x")
         self.assertEqual(self.http_status("/kv/there"), 200)
         self.assertEqual(self.http_status("/kv/not-there"), 404)
         self.assertEqual(self.http_status("/nonsense"), 404)
@@ -1012,7 +1013,7 @@ class OlderCopy(unittest.TestCase):
                 for _ in range(5):
                     self.assertEqual(
                         moonkeeper(
-                            "kv", "put", "a", "b", "-e", f"127.0.0.1:{leader.client}"
+                            "kv", "set", "a", "b", "-e", f"127.0.0.1:{leader.client}"
                         ).returncode,
                         OK,
                     )
@@ -1046,7 +1047,7 @@ class NoQuorum(unittest.TestCase):
             node.start()
             wait_until(node.status, 10, "the node to respond")
             endpoint = ["-e", f"127.0.0.1:{node.client}"]
-            done = moonkeeper("kv", "put", "a", "b", "--timeout", "300ms", *endpoint)
+            done = moonkeeper("kv", "set", "a", "b", "--timeout", "300ms", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER, done.stderr)
             self.assertIn("no leader is known", done.stderr)
             self.assertIn("hint:", done.stderr)

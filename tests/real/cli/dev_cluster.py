@@ -317,7 +317,7 @@ class Dev(unittest.TestCase):
             return moonkeeper("status", *endpoints, "-o", "simple").stdout.count("follower") == 2
 
         wait_until(has_two_followers, 20, "three nodes")
-        self.assertEqual(moonkeeper("kv", "put", "k", "v", *endpoints).returncode, 0)
+        self.assertEqual(moonkeeper("kv", "set", "k", "v", *endpoints).returncode, 0)
         guardian = self.children()[0]
         with open(f"/proc/{guardian}/task/{guardian}/children") as f:
             node = f.read().split()[0]
@@ -354,7 +354,7 @@ class Dev(unittest.TestCase):
             self.start("--nodes", "1", "--data-dir", data)
             wait_until(lambda: self.status().returncode == 0, 20, "a leader")
             if first:
-                self.assertEqual(moonkeeper("kv", "put", "k", "v", *endpoints).returncode, 0)
+                self.assertEqual(moonkeeper("kv", "set", "k", "v", *endpoints).returncode, 0)
             else:
                 self.assertEqual(moonkeeper("kv", "get", "k", *endpoints).stdout, "v")
             self.process.send_signal(signal.SIGTERM)

@@ -324,7 +324,7 @@ class Cron(unittest.TestCase):
         self.assertEqual(caught.exception.code, 503)
         with open(node.log) as f:
             self.assertEqual(f.read().count(message), 1)
-        done = moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{node.client}")
+        done = moonkeeper("kv", "set", "a", "b", "-e", f"127.0.0.1:{node.client}")
         self.assertEqual(done.returncode, 0, done.stderr)
 
 

@@ -12,7 +12,7 @@ from command import BINARY, main, moonkeeper  # noqa: E402
 CONFLICT = 6
 TIMEOUT_MS = 25000
 TIMEOUT_FLAG = f"--timeout={TIMEOUT_MS}ms"
-WRITE = '"$0" "$1" kv put k v --fence $MOONKEEPER_FENCE >/dev/null && echo $MOONKEEPER_FENCE $MOONKEEPER_FENCE_KEY'
+WRITE = '"$0" "$1" kv set k v --fence $MOONKEEPER_FENCE >/dev/null && echo $MOONKEEPER_FENCE $MOONKEEPER_FENCE_KEY'
 PROGRAMS = """return { programs = { { name = "p",
   argv = { "sh", "-c", "echo $MOONKEEPER_FENCE $MOONKEEPER_FENCE_KEY > %s; exec sleep 600" } } } }"""
 
@@ -27,7 +27,7 @@ class FencedPrograms(unittest.TestCase):
 
     def assert_fenced_on_every_interface(self, token, key):
         inherited = {"MOONKEEPER_FENCE": token, "MOONKEEPER_FENCE_KEY": key}
-        for write in ("kv", "put", "k", "late"), ("propose", "kv", "delete", '{"key":"k"}'):
+        for write in ("kv", "set", "k", "late"), ("propose", "kv", "delete", '{"key":"k"}'):
             self.assertEqual(self.cli(*write, "--fence", token, env=inherited).returncode, CONFLICT)
         path = f"/kv/k?fence={token}&fence_key={key}&timeout_ms={TIMEOUT_MS}"
         self.assertEqual(self.node.http_request("DELETE", path)[0], 409)
@@ -52,9 +52,9 @@ class FencedPrograms(unittest.TestCase):
     def test_late_writes_of_a_replaced_program_on_the_leader_are_rejected(self):
         replaced, (token, _) = self.deploy_program("first"), self.deploy_program("second")
         self.assert_fenced_on_every_interface(*replaced)
-        self.assertEqual(self.cli("kv", "put", "k", "v", "--fence", token).returncode, 0)
+        self.assertEqual(self.cli("kv", "set", "k", "v", "--fence", token).returncode, 0)
         self.assertEqual(
-            self.cli("kv", "put", "k", "v", "--fence", str(int(token) + 1)).returncode, CONFLICT
+            self.cli("kv", "set", "k", "v", "--fence", str(int(token) + 1)).returncode, CONFLICT
         )
 
 

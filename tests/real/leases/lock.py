@@ -352,7 +352,7 @@ class LockTest(WorkerTest):
         with FullNode() as full:
             endpoints = f"{full.address},127.0.0.1:{self.leader.client}"
             for args in (
-                ("kv", "put", "k", "v"),
+                ("kv", "set", "k", "v"),
                 ("kv", "get", "k"),
                 ("lock", "job", "--timeout", "10s", "--", "true"),
             ):
@@ -365,12 +365,12 @@ class LockTest(WorkerTest):
             )  # Node-specific, so no failover.
             self.assertEqual(process.wait(20), 1)
             self.assertIn("this node's disk is full", process.stderr.read())
-            process = self.spawn("kv", "put", "k", "v", endpoints=full.address)
+            process = self.spawn("kv", "set", "k", "v", endpoints=full.address)
             self.assertEqual(process.wait(20), 1)
             self.assertIn("free some space", process.stderr.read())
 
     def test_client_fails_over_when_connection_closes(self):
-        self.assertEqual(self.spawn("kv", "put", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
+        self.assertEqual(self.spawn("kv", "set", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
         with socket.create_server(("127.0.0.1", 0)) as dying:
 
             def accept_and_close():
@@ -384,7 +384,7 @@ class LockTest(WorkerTest):
 
             threading.Thread(target=accept_and_close, daemon=True).start()
             endpoints = f"127.0.0.1:{dying.getsockname()[1]},127.0.0.1:{self.leader.client}"
-            for args in ("put", "k", "v"), ("get", "k"), ("list",):
+            for args in ("set", "k", "v"), ("get", "k"), ("list",):
                 process = self.spawn("kv", *args, endpoints=endpoints, stdout=subprocess.DEVNULL)
                 self.assertEqual(process.wait(20), 0, args)
             dying.shutdown(socket.SHUT_RDWR)

@@ -179,7 +179,7 @@ class Singleton(unittest.TestCase):
 FENCE_SCRIPT = """
 local mk = require "moonkeeper"
 local function record(name, holder)
-  local put = '"$MOONKEEPER_PROGRAM" kv put k 1 --fence $MOONKEEPER_FENCE'
+  local put = '"$MOONKEEPER_PROGRAM" kv set k 1 --fence $MOONKEEPER_FENCE'
   local argv = { "sh", "-c", "echo $0 $(($MOONKEEPER_FENCE - $1)) >> journal", name, holder.token }
   local opts = { cwd = mk.config.get "dir" }
   if mk.exec.run({ "sh", "-c", put }).code == 0 then mk.exec.run(argv, opts) end

@@ -64,11 +64,11 @@ class Health(unittest.TestCase):
         (node,) = self.start(1)
         os.rename(node.data, node.data + ".moved")
         self.assert_unready(node, "disk_unwritable")
-        done = moonkeeper("kv", "put", "k", "v", "-e", node.address(), "--timeout", "300ms")
+        done = moonkeeper("kv", "set", "k", "v", "-e", node.address(), "--timeout", "300ms")
         self.assertIn("data directory is missing", done.stderr)
         os.rename(node.data + ".moved", node.data)
         wait_until(lambda: node.http_request("GET", "/readyz")[0] == 200, TIMEOUT, "readiness")
-        self.assertEqual(moonkeeper("kv", "put", "k", "v", "-e", node.address()).returncode, 0)
+        self.assertEqual(moonkeeper("kv", "set", "k", "v", "-e", node.address()).returncode, 0)
 
     def test_commands_and_watches_leave_a_paused_node(self):
         nodes = self.start(3)
@@ -122,7 +122,7 @@ class Health(unittest.TestCase):
         wait_until(lambda: "no_quorum" in problems(leaderless), TIMEOUT, "the loss of the quorum")
         with Cluster(BINARY, n=1) as majority:  # stands in for the other side of a partition
             endpoints = f"{leaderless.address()},{majority.wait_leader(TIMEOUT).address()}"
-            for command in (["put", "k", "v"], ["get", "k"]):
+            for command in (["set", "k", "v"], ["get", "k"]):
                 done = moonkeeper("kv", *command, "-e", endpoints, "--timeout", "20s")
                 self.assertEqual(done.returncode, 0, done.stderr)
 
@@ -141,7 +141,7 @@ class Health(unittest.TestCase):
         # The command is never sent, so its outcome is known.
         options = "--timeout", "500ms", "-e", f"{other.address()},{node.address()}"
         wait_until(
-            lambda: moonkeeper("kv", "put", "k", "v", *options).returncode == 3,
+            lambda: moonkeeper("kv", "set", "k", "v", *options).returncode == 3,
             TIMEOUT,
             "the rejection",
         )

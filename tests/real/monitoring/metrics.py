@@ -132,7 +132,7 @@ class Metrics(unittest.TestCase):
         wait_until(is_satisfied, 20, f"{name} {labels}")
 
     def put(self, node, *more):
-        return moonkeeper("kv", "put", "k", "v", *more, "-e", f"127.0.0.1:{node.client}").returncode
+        return moonkeeper("kv", "set", "k", "v", *more, "-e", f"127.0.0.1:{node.client}").returncode
 
     def test_no_metric_of_an_app_can_have_the_name_of_one_of_the_node(self):
         self.wait_for_value(self.leader, "custom_errors_total", lambda v: v == 7, app="app")
@@ -308,7 +308,7 @@ class FailedScripts(unittest.TestCase):
             "local mk = require 'moonkeeper'\nmk.kv.watch('go', { from_index = 1 }):next()\nerror('later')\n"
         )
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness after the first yield")
-        self.cli(node, "kv", "put", "go", "1")
+        self.cli(node, "kv", "set", "go", "1")
         wait_until(lambda: "app.lua:3: later" in get(node, "/readyz")[1], 10, "the failure")
 
     def test_killed_script_is_reported(self):

@@ -112,7 +112,7 @@ class Ui(unittest.TestCase):
             for name in ("é\U0010fe80".encode(), "\U0010ffff".encode(), b"\x80", b"\xc3", b"\xff")
         ]
         for key in keys:
-            self.assertEqual(moonkeeper("kv", "put", key, key.hex(), env=self.owner).returncode, 0)
+            self.assertEqual(moonkeeper("kv", "set", key, key.hex(), env=self.owner).returncode, 0)
         self.start(self.owner)
         secret = self.log_in()
         listing = ["kv", "list", {"prefix": "bin/", "keys_only": True}]

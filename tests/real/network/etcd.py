@@ -190,7 +190,7 @@ class Users(unittest.TestCase):
                 self.assertEqual(
                     gateway.post("watch", request)[1]["error"], "etcdserver: permission denied"
                 )
-            for command in ("users", "remove", "patroni"), ("kv", "put", "service/a", "secret"):
+            for command in ("users", "remove", "patroni"), ("kv", "set", "service/a", "secret"):
                 self.assertEqual(
                     moonkeeper(*command, env={"MOONKEEPER_DATA_DIR": node.data}).returncode, 0
                 )

@@ -66,7 +66,7 @@ class Addresses(unittest.TestCase):
         done = moonkeeper("-e", endpoints, "members", "remove", other.name)
         self.assertEqual(done.returncode, 6, done.stderr)
         self.assertIn(f"{dead.name} is unreachable", done.stderr)
-        self.assertEqual(moonkeeper("-e", endpoints, "kv", "put", "a", "1").returncode, 0)
+        self.assertEqual(moonkeeper("-e", endpoints, "kv", "set", "a", "1").returncode, 0)
         self.assertEqual(moonkeeper("-e", endpoints, "members", "remove", dead.name).returncode, 0)
 
 

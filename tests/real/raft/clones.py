@@ -149,7 +149,7 @@ class Addresses(ClusterTest):
         node.stop()
         copy_directory(node.data, clone.data)
         node.start()
-        self.run_ok(self.leader, "kv", "put", "key", "newer than the clone")
+        self.run_ok(self.leader, "kv", "set", "key", "newer than the clone")
         self.cluster.wait_settled()
         pathlib.Path(clone.config).write_text(
             f'return {{ peer = "{address}", client = "{clone.address()}", data_dir = "{clone.data}" }}'
@@ -165,7 +165,7 @@ class Addresses(ClusterTest):
         self.assertEqual(done.returncode, DEGRADED)
         self.assertNotIn(address, self.run_ok(self.leader, "members"))
         self.assertEqual(clone.status()["leader"], "")
-        self.run_ok(node, "kv", "put", "key", "unaffected")
+        self.run_ok(node, "kv", "set", "key", "unaffected")
 
     def test_clone_with_the_registered_address_is_quarantined_until_it_owns_it(self):
         node = self.followers[0]
@@ -195,7 +195,7 @@ class OlderCopy(ClusterTest):
         node.stop()
         copy_directory(node.data, node.data + ".old")
         node.start()
-        self.run_ok(self.leader, "kv", "put", "key", "newer")
+        self.run_ok(self.leader, "kv", "set", "key", "newer")
         self.cluster.wait_settled()
         node.stop()
         copy_directory(node.data + ".old", node.data)
@@ -217,7 +217,7 @@ class Rollback(ClusterTest):
         self.victim.start()
         self.assertIs(self.cluster.wait_settled(), self.leader)
         self.absent.stop()
-        self.run_ok(self.leader, "kv", "put", "key", "precious")
+        self.run_ok(self.leader, "kv", "set", "key", "precious")
         self.victim.stop()
         copy_directory(self.victim.data + ".old", self.victim.data)
         wait_until(lambda: self.leader.status()["role"] != "leader", 20, "the leader to step down")
@@ -254,7 +254,7 @@ class Rollback(ClusterTest):
         shutil.rmtree(survivor.data)
         survivor.start()
         self.await_service()
-        self.run_ok(survivor, "kv", "put", "key", "new")
+        self.run_ok(survivor, "kv", "set", "key", "new")
 
     def test_contradicted_node_preserves_its_data(self):
         survivor = self.contradict()

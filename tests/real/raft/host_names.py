@@ -35,7 +35,7 @@ class HostNames(unittest.TestCase):
             pathlib.Path(client.etc, "hosts").write_text(
                 f"127.0.0.2 any.test\n{hosts.nodes[1].host} any.test\n"
             )
-            result = client.moonkeeper("kv", "put", "key", "value", "-e", f"any.test:{CLIENT}")
+            result = client.moonkeeper("kv", "set", "key", "value", "-e", f"any.test:{CLIENT}")
             self.assertEqual(result.returncode, 0, result.stderr)
 
     def test_init_rejects_a_name_that_resolves_only_to_loopback(self):

@@ -29,7 +29,7 @@ class ThreeHosts(unittest.TestCase):
         self.hosts.__exit__(*failure(self))
 
     def write(self, host, key, value):
-        done = host.moonkeeper("kv", "put", key, value, "--timeout", "20s")
+        done = host.moonkeeper("kv", "set", key, value, "--timeout", "20s")
         self.assertEqual(done.returncode, 0, done.stderr)
 
     def assert_all_have(self, key, value):
@@ -84,7 +84,7 @@ class ThreeHosts(unittest.TestCase):
             [
                 "sh",
                 "-c",
-                'yes | head -c 900000 | "$0" kv put large - --timeout 50s',
+                'yes | head -c 900000 | "$0" kv set large - --timeout 50s',
                 self.hosts.binary,
             ]
         )
@@ -228,7 +228,7 @@ class SmallDisks(unittest.TestCase):
                         ballast.write(bytes(4096))
 
         def are_full():
-            leader.moonkeeper("kv", "put", "k", "x" * 100000, "--timeout", "1s")
+            leader.moonkeeper("kv", "set", "k", "x" * 100000, "--timeout", "1s")
             return all(host.status()["disk"]["full"] for host in full)
 
         wait_until(are_full, 30, "two disks to be full")
@@ -242,7 +242,7 @@ class SmallDisks(unittest.TestCase):
         for host in full:
             os.remove(os.path.join(host.data, "ballast"))
         wait_until(
-            lambda: leader.moonkeeper("kv", "put", "k", "v").returncode == 0, 20, "writes to resume"
+            lambda: leader.moonkeeper("kv", "set", "k", "v").returncode == 0, 20, "writes to resume"
         )
         wait_until(lambda: leader.moonkeeper("status").returncode == 0, 20, "a healthy status")
 
@@ -286,7 +286,7 @@ class InitAndJoin(unittest.TestCase):
         self.join(third, output)
         self.wait_members(n1=True, n2=True, n3=True)
         self.hosts.wait_settled()
-        self.run_on(third, "kv", "put", "color", "blue")
+        self.run_on(third, "kv", "set", "color", "blue")
 
         self.join(self.hosts.add(), self.run_on(second, "invite"))
         # Four voters tolerate one failure, the same as three.
@@ -374,7 +374,7 @@ class InitAndJoin(unittest.TestCase):
             "the node's sockets to close",
         )
         done = moonkeeper(
-            "kv", "put", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token}
+            "kv", "set", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token}
         )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(self.run_on(second, "kv", "get", "deploy/version", "-o", "simple"), "12")

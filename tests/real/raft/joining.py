@@ -122,7 +122,7 @@ class Joining(unittest.TestCase):
         self.wait_members(first, {"n1": True, "n2": False})  # Two voters would tolerate no failure.
         third = self.join(token, "--name", "backup")
         self.wait_members(first, {"n1": True, "n2": True, "backup": True})
-        self.assertEqual(first.cli("kv", "put", "a", "1").returncode, OK)
+        self.assertEqual(first.cli("kv", "set", "a", "1").returncode, OK)
         self.assertIn("1", third.cli("kv", "get", "a").stdout)
         third.kill()
         third.start()  # The identity comes from the data directory.

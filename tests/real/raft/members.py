@@ -55,7 +55,7 @@ def main():
         leader = cluster.wait_settled(among=cluster.nodes[:3])
         follower = next(x for x in cluster.nodes[:3] if x is not leader)
         new = cluster.nodes[3]
-        check(cli(cluster, "kv", "put", "a", "1", endpoint=leader)[0] == 0, "a write")
+        check(cli(cluster, "kv", "set", "a", "1", endpoint=leader)[0] == 0, "a write")
 
         code, _, err = cli(cluster, "members", "promote", "n4", endpoint=leader)
         check(
@@ -116,7 +116,7 @@ def main():
         )
         cluster.wait_leader(among=cluster.nodes[:3])
         check(
-            cli(cluster, "kv", "put", "a", "2", endpoint=follower)[0] == 0,
+            cli(cluster, "kv", "set", "a", "2", endpoint=follower)[0] == 0,
             "a write after the removal",
         )
         wait_until(lambda: new.process.poll() is not None, 20, "the removed node to exit")

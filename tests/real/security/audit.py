@@ -222,7 +222,7 @@ class Audit(unittest.TestCase):
         stream = connection.getresponse()
         self.assertIn(b"created", stream.readline())
         users(self.node, "update", "watcher", "--read", "other/")
-        self.cli(self.boss, "kv", "put", "w", "1")
+        self.cli(self.boss, "kv", "set", "w", "1")
         for line in stream:
             self.assertNotIn(b"events", line)
 
@@ -323,7 +323,7 @@ class Audit(unittest.TestCase):
         self.assertEqual(logged(), [("paused", "paused?it"), ("", "resumed it")])
 
     def test_a_user_cannot_displace_the_records_of_another(self):
-        self.cli(self.boss, "kv", "put", "mk.control/worker/kept", "1")
+        self.cli(self.boss, "kv", "set", "mk.control/worker/kept", "1")
         self.expect_event("boss requested kv set mk.control/worker/kept")
         for batch in range(10):
             keys = [f"mk.control/worker/{batch}/{i}".ljust(150, "x") for i in range(60)]
@@ -342,8 +342,8 @@ class Audit(unittest.TestCase):
         self.propose("txn", ops=ops[:1])
 
     def test_administration_is_recorded_but_failures_and_data_are_not(self):
-        self.cli(self.boss, "kv", "put", "unrecorded", "1")
-        self.cli(self.boss, "kv", "del", "unrecorded")
+        self.cli(self.boss, "kv", "set", "unrecorded", "1")
+        self.cli(self.boss, "kv", "delete", "unrecorded")
         with contextlib.closing(rpc(self.node, self.boss)) as client:
             self.assertRaises(RpcError, client.call, "members_promote", "unrecorded")
             client.call("load", 'return { name = "orders", version = 1, apply = {} }')

@@ -197,7 +197,7 @@ class PeerAuthentication(unittest.TestCase):
         self.cli(old, "transfer", new.name)
         self.cli(new, "members", "remove", old.name)
         self.assertEqual(old.process.wait(TIMEOUT), 1)
-        self.cli(new, "kv", "put", "k", "original")
+        self.cli(new, "kv", "set", "k", "original")
 
     def assert_has_data(self, node):
         wait_until(
@@ -266,7 +266,7 @@ class PeerAuthentication(unittest.TestCase):
         self.attack_by_listening(n1, n3, 99, expects_new_node=True)
         self.start(n3)
         self.cluster.wait_settled()
-        self.cli(n1, "kv", "put", "k", "original")
+        self.cli(n1, "kv", "set", "k", "original")
         n3.stop()
         n2.stop()  # Without a quorum, no election can change the term of n1.
         self.attack_by_dialing(n1, ids(n2)[1])
@@ -278,7 +278,7 @@ class PeerAuthentication(unittest.TestCase):
         n1, n2 = self.create(2, first=1)
         backup = os.path.join(self.cluster.directory, "backup")
         self.start(n1)
-        self.cli(n1, "kv", "put", "k", "original")
+        self.cli(n1, "kv", "set", "k", "original")
         self.cli(n1, "backup", backup)
         n1.stop()
         old_id = ids(n1)[1]

@@ -554,13 +554,13 @@ class Tokens(unittest.TestCase):
 
     def test_idempotency_keys_are_per_user(self):
         first = self.connect("write a/").call(
-            "propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"}
+            "propose", "kv", "create", {"prefix": "a/", "value": 1}, {"idempotency_key": "x"}
         )
         again = self.connect("write a/").call(
             "propose", "kv", "create", {"prefix": "a/", "value": 1}, {"idempotency_key": "x"}
-        )  # The same option as "id".
+        )
         other = self.connect("programs").call(
-            "propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"id": "x"}
+            "propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"idempotency_key": "x"}
         )
         self.assertEqual(first, again)
         self.assertTrue(other["key"].startswith("tasks/"))
@@ -733,11 +733,11 @@ class CommandLine(unittest.TestCase):
             cluster.nodes[0].stop()
             cluster.nodes[0].start()
             for key in "a/1", "b/1":
-                self.run_as(remote, 0, "kv", "put", key, "x")
+                self.run_as(remote, 0, "kv", "set", key, "x")
             self.run_as(remote, 0, "lock", "deploy", "--", "true")
             self.assertIn(
                 'user "deploy" needs the permission "write c"',
-                self.run_as(remote, 1, "kv", "put", "c", "x").stderr,
+                self.run_as(remote, 1, "kv", "set", "c", "x").stderr,
             )
             self.assertIn(
                 'the permission "lock other"',

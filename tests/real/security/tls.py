@@ -64,7 +64,7 @@ class Tls(unittest.TestCase):
         return done.stdout if expected == 0 else done.stderr
 
     def test_cli_verifies_pinned_keys(self):
-        self.cli("kv", "put", "a", "1")
+        self.cli("kv", "set", "a", "1")
         self.assertEqual(self.cli("kv", "get", "a").strip(), "1")
         for x in self.cluster.nodes:
             self.assertRegex(self.cli("status"), rf"{x.name} +(leader|follower)")
@@ -155,7 +155,7 @@ class Tls(unittest.TestCase):
             s.sendall(b"\x16\x03\x01\x02\x00\x01" + os.urandom(i % 400))
             connections.append(s)
         self.node = leader
-        self.cli("kv", "put", "a", "1")
+        self.cli("kv", "set", "a", "1")
         self.assertEqual(leader.status()["term"], before)
         for s in connections:
             s.close()

@@ -87,7 +87,7 @@ class Rotation(TokenTest):
         first = self.cli("users", "add", "app", "--write", "a/")
         second = self.cli("users", "rotate", "app")
         for token in first, second:
-            self.cli("kv", "put", "a/1", "x", token=token)
+            self.cli("kv", "set", "a/1", "x", token=token)
         third = self.cli("users", "rotate", "app", "--grace", "200ms")
         self.assertFalse(self.can_log_in(first))
         wait_until(lambda: not self.can_log_in(second), 20, "the grace period to end")
@@ -126,7 +126,7 @@ class Rotation(TokenTest):
 class Audit(TokenTest):
     def test_administrators_are_named(self):
         token = self.cli("users", "add", "boss", "--admin")
-        self.cli("kv", "put", "marker", "1", token=token)
+        self.cli("kv", "set", "marker", "1", token=token)
         self.cli("users", "add", "marker", "--observe", token=token)
         self.cli("users", "remove", "marker", token=token)
         moonkeeper("members", "remove", "n1", env={"MOONKEEPER_TOKEN": token})

@@ -150,7 +150,7 @@ class Backup(unittest.TestCase):
     def test_download_restarts_on_node_with_different_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
         proxy = FailingProxy(
-            self.leader, 2000000, lambda: moonkeeper("kv", "put", "k", "v", "-e", other.address())
+            self.leader, 2000000, lambda: moonkeeper("kv", "set", "k", "v", "-e", other.address())
         )
         result = self.backup(ports=[proxy.port, other.client])
         self.assertEqual(result.returncode, 0, result.stderr)
@@ -222,7 +222,7 @@ class Backup(unittest.TestCase):
     def test_state_is_rescued_after_the_data_directories_are_deleted(self):
         def put():
             return moonkeeper(
-                "kv", "put", "k/0", "v", "-e", self.leader.address(), "--timeout", "300ms"
+                "kv", "set", "k/0", "v", "-e", self.leader.address(), "--timeout", "300ms"
             )
 
         def delete(directory):

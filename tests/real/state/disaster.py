@@ -23,7 +23,7 @@ class Disaster(unittest.TestCase):
         for host in self.hosts.nodes:
             host.start()
         self.hosts.wait_settled(voters=3)
-        self.run_on(first, "kv", "put", "color", "blue")
+        self.run_on(first, "kv", "set", "color", "blue")
         self.hosts.wait_settled()  # Any host may be the only survivor.
 
     def tearDown(self):

@@ -34,7 +34,7 @@ class Log(unittest.TestCase):
             cluster.wait_leader()
             endpoint = ["-e", f"127.0.0.1:{node.client}"]
             for i in range(WRITES):
-                assert moonkeeper("kv", "put", f"k{i}", "v" * 100, *endpoint).returncode == 0
+                assert moonkeeper("kv", "set", f"k{i}", "v" * 100, *endpoint).returncode == 0
                 if i == WRITES // 2:
                     assert moonkeeper("snapshot", "save", *endpoint).returncode == 0
             assert node.stop() == 0

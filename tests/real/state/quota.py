@@ -50,7 +50,7 @@ class Quota(unittest.TestCase):
         return client
 
     def test_cluster_remains_usable_at_the_quota(self):
-        self.cli("kv", "put", "a/large", "x" * 70000)
+        self.cli("kv", "set", "a/large", "x" * 70000)
         self.cli("quota", "set", "64KiB")
         user = self.login("app", "--write", "a/", "--command", "")
         self.assertEqual(propose(user, "set", key="a/1", value=1), "quota_exceeded")

@@ -22,7 +22,7 @@ class Subscriptions(unittest.TestCase):
 
             run("propose", "kv", "subscribe", '{"name": "orders", "prefix": "o/"}')
             for key in ("o/1", "o/2", "other"):
-                run("kv", "put", key, "x")
+                run("kv", "set", key, "x")
             self.assertRegex(run("subscriptions", "list"), r'orders +"o/" +2 ')
             self.assertRegex(run("status"), r'orders +"o/" +2 ')
             self.assertIn(

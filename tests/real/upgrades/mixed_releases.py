@@ -435,9 +435,9 @@ class MixedClusterTests(MixedCluster):
         # The release must read a snapshot and a log that this build has written as the leader.
         new = next(host for host in self.pair if host.name in self.UPGRADED)
         self.lead(new)
-        self.cli("kv", "put", "in_snapshot", "1", cli=new, on=new)
+        self.cli("kv", "set", "in_snapshot", "1", cli=new, on=new)
         self.cli("snapshot", "save", cli=new, on=new)
-        self.cli("kv", "put", "in_log", "2", cli=new, on=new)
+        self.cli("kv", "set", "in_log", "2", cli=new, on=new)
         self.install(new, self.released)
         self.check_takeover(new, released_version)
 
@@ -452,8 +452,8 @@ class MixedClusterTests(MixedCluster):
         old, new = sorted(self.pair, key=lambda host: host.name in self.UPGRADED)
         self.cli("users", "update", "ann", "--write", "b/", cli=new, on=old)
         as_ann = "--token-file", token, "--endpoints", old.address()
-        self.assertIn("write a/x", self.run_cli("kv", "put", "a/x", "1", *as_ann).stderr)
-        self.cli("kv", "put", "b/x", "1", *as_ann)
+        self.assertIn("write a/x", self.run_cli("kv", "set", "a/x", "1", *as_ann).stderr)
+        self.cli("kv", "set", "b/x", "1", *as_ann)
         self.cli(*self.deployment("app", script="return 2"), "--message", "1a2b3c", cli=new)
         self.cli("users", "add", "bob", "--observe", cli=old)
         self.cli(*self.deployment("app", script="return 3"), cli=old)

@@ -63,8 +63,8 @@ def started_workers(hosts):
 
 def add_data(host, number):
     for command in (
-        ("kv", "put", f"keys/{number}", str(number)),
-        ("kv", "put", f"orders/{number}", "1"),
+        ("kv", "set", f"keys/{number}", str(number)),
+        ("kv", "set", f"orders/{number}", "1"),
         ("propose", "ledger", "add", str(number)),
         ("cron", "run", "active", "--wait"),
         ("tasks", "submit", "work", "--wait"),
@@ -188,7 +188,7 @@ def record_refused(archive):
     with Hosts(BINARY, 1) as hosts:
         create_cluster(hosts)
         host = hosts.nodes[0]
-        checked(host.moonkeeper("kv", "put", "key", "1"))
+        checked(host.moonkeeper("kv", "set", "key", "1"))
         checked(host.moonkeeper("backup", os.path.join(hosts.directory, "cluster.backup")))
         stop(hosts)
         pack(hosts, archive, "n1", "cluster.backup")
@@ -265,7 +265,7 @@ class DataTest(unittest.TestCase):
         cli("tasks", "resume", "held")
         self.wait_for(host, "tasks list", tasks, [("held", "done")] * 2 + [("work", "done")] * 3)
 
-        cli("kv", "put", "open", "1")
+        cli("kv", "set", "open", "1")
         if self.is_app_outdated:
             self.deploy_waiting_app(host)
         self.wait_for(

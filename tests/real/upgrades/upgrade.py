@@ -165,7 +165,7 @@ class Upgrade(unittest.TestCase):
             ["1", "2"],
         )
         self.orders += 1
-        self.cli("kv", "put", f"orders/{self.orders}", "1")
+        self.cli("kv", "set", f"orders/{self.orders}", "1")
         wait_until(
             lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode
             == 0,
@@ -192,10 +192,10 @@ class Upgrade(unittest.TestCase):
         app.with_name("counter.sm.lua").write_text(COUNTER)
         self.cli("apps", "deploy", "shop", str(app), "--trial", "1s")
         self.token = self.cli("users", "add", "reader", "--read", "in_").strip()
-        self.cli("kv", "put", "in_snapshot", "1")
+        self.cli("kv", "set", "in_snapshot", "1")
         for host in self.hosts.nodes:
             checked(host.moonkeeper("snapshot", "save"))
-        self.cli("kv", "put", "in_log", "2")
+        self.cli("kv", "set", "in_log", "2")
 
     def restart(self, hosts, binary, writer, cluster_version):
         for host in hosts:

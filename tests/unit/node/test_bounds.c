@@ -153,8 +153,9 @@ static void pending_calls_are_cheap_to_hold_and_expire(void **ctx)
     static struct reply a[WAITING];
     for (int i = 0; i < WAITING; i++) {
         rig_send(c, 0, "propose",
-                 i % 8 != 0 ? "[\"kv\",\"set\",{\"key\":\"a\"},{\"id\":1,\"timeout_ms\":900}]"
-                            : "[\"kv\",\"set\",{\"key\":\"a\"},{\"timeout_ms\":900}]",
+                 i % 8 != 0
+                     ? "[\"kv\",\"set\",{\"key\":\"a\"},{\"idempotency_key\":1,\"timeout_ms\":900}]"
+                     : "[\"kv\",\"set\",{\"key\":\"a\"},{\"timeout_ms\":900}]",
                  &a[i]);
     }
     clock_t began = clock();

@@ -94,15 +94,16 @@ static void idempotency_key_has_same_outcome_on_all_nodes(void **ctx)
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start_with_counter(3, &leader);
-    const char *add = "[\"counter\",\"add\",5,{\"id\":\"k\"}]";
+    const char *add = "[\"counter\",\"add\",5,{\"idempotency_key\":\"k\"}]";
     assert_reply(rig_call(c, leader, "propose", add), "5");
     assert_reply(rig_call(c, leader, "propose", add), "5");
     assert_reply(rig_call(c, next_host(leader), "propose", add), "5");
     /* An empty key, as from an unset shell variable, is invalid. */
-    assert_rejected(rig_call(c, leader, "propose", "[\"counter\",\"add\",5,{\"id\":\"\"}]"),
-                    ERR_INVALID);
+    assert_rejected(
+        rig_call(c, leader, "propose", "[\"counter\",\"add\",5,{\"idempotency_key\":\"\"}]"),
+        ERR_INVALID);
     /* Submit the same key concurrently through two nodes. */
-    const char *race = "[\"counter\",\"add\",5,{\"id\":[\"race\",1]}]";
+    const char *race = "[\"counter\",\"add\",5,{\"idempotency_key\":[\"race\",1]}]";
     struct reply here, there;
     rig_send(c, leader, "propose", race, &here);
     rig_send(c, next_host(leader), "propose", race, &there);
@@ -118,7 +119,7 @@ static void idempotency_key_remembers_rejection(void **ctx)
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start_with_counter(3, &leader);
-    const char *fail = "[\"counter\",\"fail\",\"no such luck\",{\"id\":\"f\"}]";
+    const char *fail = "[\"counter\",\"fail\",\"no such luck\",{\"idempotency_key\":\"f\"}]";
     struct reply first = rig_call(c, leader, "propose", fail);
     assert_int_equal(first.err, ERR_REJECTED);
     assert_non_null(strstr(first.message, "no such luck"));
@@ -138,9 +139,12 @@ static void calls_sharing_a_key_have_independent_timeouts(void **ctx)
         cluster_isolate(c, i);
     }
     struct reply a[3];
-    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":300}]", &a[0]);
-    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":9000}]", &a[1]);
-    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":100}]", &a[2]);
+    rig_send(c, leader, "propose",
+             "[\"counter\",\"add\",1,{\"idempotency_key\":1,\"timeout_ms\":300}]", &a[0]);
+    rig_send(c, leader, "propose",
+             "[\"counter\",\"add\",1,{\"idempotency_key\":1,\"timeout_ms\":9000}]", &a[1]);
+    rig_send(c, leader, "propose",
+             "[\"counter\",\"add\",1,{\"idempotency_key\":1,\"timeout_ms\":100}]", &a[2]);
     assert_true(cluster_run(c, 400 * MS));
     assert_int_equal(a[0].count, 1);
     assert_int_equal(a[1].count, 0);

@@ -214,7 +214,8 @@ static void pending_calls_are_limited(void **ctx)
     /* Calls that share a key count individually. */
     for (int i = 0; i < PENDING_MAX + EXCESS; i++) {
         rig_send(c, leader, "propose",
-                 "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1},{\"id\":1,\"timeout_ms\":100}]",
+                 "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1},{\"idempotency_key\":1,\"timeout_"
+                 "ms\":100}]",
                  &a[i]);
     }
     assert_true(cluster_run(c, 50 * MS));

@@ -164,10 +164,11 @@ static void renewal_and_write_with_the_same_key_release_their_capacity(void **ct
     sim_process_boot(cluster_host(c, 0)); /* There is no quorum. */
     assert_true(cluster_run(c, 20 * MS));
     struct reply first, second;
-    rig_send(c, 0, "propose", "[\"kv\", \"lease_keep\", {}, {\"id\": \"k\", \"timeout_ms\": 50}]",
+    rig_send(c, 0, "propose",
+             "[\"kv\", \"lease_keep\", {}, {\"idempotency_key\": \"k\", \"timeout_ms\": 50}]",
              &first);
-    rig_send(c, 0, "propose", "[\"kv\", \"set\", {}, {\"id\": \"k\", \"timeout_ms\": 500}]",
-             &second);
+    rig_send(c, 0, "propose",
+             "[\"kv\", \"set\", {}, {\"idempotency_key\": \"k\", \"timeout_ms\": 500}]", &second);
     rig_await(c, &second, SECOND);
     assert_int_equal(node_of(c, 0)->proposals.bytes, 0);
     rig_end(c);

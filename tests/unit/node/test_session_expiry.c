@@ -158,7 +158,8 @@ static struct reply propose_and_catch_up_by_snapshot(const char *command, uint64
     return a;
 }
 
-static const char add_with_key[] = "[\"counter\",\"add\",1,{\"timeout_ms\":60000,\"id\":\"7\"}]";
+static const char add_with_key[] =
+    "[\"counter\",\"add\",1,{\"timeout_ms\":60000,\"idempotency_key\":\"7\"}]";
 
 static void command_with_unknown_outcome_is_not_resubmitted(void **ctx)
 {
