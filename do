@@ -32,8 +32,9 @@ Usage: ./do COMMAND
                         line coverage report to build-coverage/report/
   format [FILE...]      Format the C, Lua and Python files, or only the named ones
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck, pyflakes and
-                        shellcheck
-      --fast            Omit clang-tidy
+                        shellcheck, and on new files also ESLint and the Lua language server;
+                        requires micromamba and the Git history
+      --fast            Run clang-tidy only on new files
   bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
   swarm [--seeds N]     Run randomized fault-injection simulations
@@ -100,12 +101,14 @@ interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etc
     curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
 format_packages="black clang-format git"
-stylua_version=2.6.0 # from npm, because Debian has no package
 lint_packages="$clang_packages clang-tidy lua-check pyflakes3 shellcheck"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 vm_packages="e2fsprogs qemu-system-x86"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
+# Packages from npm. Debian has no StyLua, and ESLint 9 is the last that runs on Debian 12's Node.js.
+npm_format_packages="@johnnymorganz/stylua@2.6.0"
+npm_lint_packages="eslint@9.39.5 @eslint/js@9.39.5 globals@17.16.0"
 # Names on conda-forge.
 newest_packages="gcc cmake ninja pkg-config lua=5.4 libevent msgpack-c xxhash jansson libmd openssl libcurl
     libnghttp2 protobuf-c cmocka zlib"
@@ -211,16 +214,24 @@ install_servers() {
     install_packages "$@"
 }
 
+# install_npm_packages NAME@VERSION...: installs them in build/npm/ unless they are already there.
+install_npm_packages() {
+    missing_npm=
+    for package; do
+        grep -qsF "\"version\": \"${package##*@}\"" "build/npm/node_modules/${package%@*}/package.json" ||
+            missing_npm="$missing_npm $package"
+    done
+    [ -n "$missing_npm" ] || return 0
+    command -v npm >/dev/null || install_packages npm
+    log "installing in build/npm/:$missing_npm"
+    # shellcheck disable=SC2086 # a list of words
+    npm install --prefix build/npm --save-exact --ignore-scripts --no-audit --no-fund $missing_npm >&2
+}
+
 install_formatters() {
     # shellcheck disable=SC2086
     install_packages $format_packages
-    stylua=@johnnymorganz/stylua
-    if grep -qsF "\"version\": \"$stylua_version\"" build/npm/node_modules/$stylua/package.json; then
-        return
-    fi
-    command -v npm >/dev/null || install_packages npm
-    log "installing StyLua $stylua_version in build/npm/"
-    npm install --prefix build/npm --ignore-scripts --no-audit --no-fund "$stylua@$stylua_version" >&2
+    install_npm_packages $npm_format_packages
 }
 
 # Makes the following commands use the latest compiler and libraries. To upgrade them, remove build-newest/.
@@ -342,6 +353,7 @@ do_test() {
     case $suites in *interop*) install_servers $interop_packages ;; esac
     # shellcheck disable=SC2086
     case $suites in *vm*) install_packages $vm_packages ;; esac
+    case $suites in *real*) install_packages lua-check ;; esac
     build_tests "$preset" "$dir"
     tests/run.py "$dir" "$@"
 }
@@ -368,6 +380,8 @@ do_lint() {
     install_formatters
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages $lint_packages
+    # shellcheck disable=SC2086
+    install_npm_packages $npm_lint_packages
     build_preset release -DMK_TESTS=ON -DMK_STRICT=ON
     # clang-tidy needs the generated sources.
     [ "$*" = --fast ] || cmake --build build --parallel "$(jobs)" --target mk_script >/dev/null

@@ -30,8 +30,14 @@ jobs:
 
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # The tests build the last release from the history.
+          fetch-depth: 0 # The checks need the history, from which they also build the last release.
           persist-credentials: false
+
+      # For the Lua language server, which Debian lacks.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
 
       - run: .ci/run
 

@@ -1,9 +1,7 @@
 #!/usr/bin/env python3
 """Checks the manual's examples with the Lua language server and lua/moonkeeper/meta. Requires micromamba."""
-import json
 import pathlib
 import re
-import subprocess
 import sys
 import tempfile
 import textwrap
@@ -12,7 +10,7 @@ import unittest
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(SOURCE / "tests/lib"))
 from command import main  # noqa: E402
-from conda_forge import find_program  # noqa: E402
+from luals import list_warnings  # noqa: E402
 
 PAGES = "README.md", "conf/**/*.md", "lua/**/*.md", "scripts/*.md"
 BLOCK = re.compile(r"(?ms)^ *```lua\n(.*?)^ *```")
@@ -30,10 +28,7 @@ INVALID = """local mk = require "moonkeeper"
 mk.on("leader_elected", function(ev) print(ev.is_leader) end)
 mk.lock.with("a", function(lock) print(lock.tokn) end)
 """
-SETTINGS = {
-    "runtime.version": "Lua 5.4",
-    "workspace.library": [str(SOURCE / "lua/moonkeeper/meta")],
-}
+SETTINGS = {"workspace.library": [str(SOURCE / "lua/moonkeeper/meta")]}
 
 
 def list_examples():
@@ -51,21 +46,13 @@ class LanguageServer(unittest.TestCase):
 
     def check(self, files):
         """Returns the warnings about the files, which are pairs of a name and a text."""
-        program = find_program("lua-language-server", "lua-language-server=3.17")
         with tempfile.TemporaryDirectory(prefix="moonkeeper-") as directory:
-            project, logs = pathlib.Path(directory, "project"), pathlib.Path(directory, "logs")
+            project = pathlib.Path(directory)
             for name, text in files:
                 (project / name).parent.mkdir(parents=True, exist_ok=True)
                 (project / name).write_text(text)
-            (project / ".luarc.json").write_text(json.dumps(SETTINGS))
-            flags = "--check_format=json", f"--logpath={logs}", f"--metapath={logs}/meta"
-            subprocess.run([program, f"--check={project}", *flags], stdout=subprocess.DEVNULL)
-            found = json.loads((logs / "check.json").read_text()) or {}
-        return sorted(
-            f"{uri.partition('/project/')[2]}:{w['range']['start']['line'] + 1}: {w['message']}"
-            for uri, warnings in found.items()
-            for w in warnings
-        )
+            warnings = list_warnings(project, SETTINGS)
+        return [f"{name}:{line}: {message}" for name, line, message in warnings]
 
     def test_only_mistakes_get_warnings(self):
         files = [*list_examples(), ("valid.lua", VALID), ("invalid.lua", INVALID)]

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs static checks: all.sh BUILD_DIRECTORY [--fast | CHECK...]. The default is all checks, and
-# --fast omits clang-tidy. The directory must contain compile_commands.json. A failed check does not
-# stop the remaining ones.
+# --fast omits clang-tidy for the old files. The directory must contain compile_commands.json. A
+# failed check does not stop the remaining ones.
 set -eu
 cd "$(dirname "$0")/../.."
 build=$1
@@ -14,6 +14,11 @@ fi
 wanted=" $* "
 known=
 failed=
+
+# Without the history, several checks would fail, each with its own error from Git.
+case $wanted in
+"  " | *" new-"*) tests/lint/new_files.py >/dev/null ;;
+esac
 
 check() {
     name=$1
@@ -31,14 +36,37 @@ check() {
     fi
 }
 
-# Limiting the analyzer to 50,000 states per function (default: 225,000) gave the same findings in a
-# third of the time.
+# Reads the files from standard input. Limiting the analyzer to 50,000 states per function (default:
+# 225,000) gave the same findings in a third of the time.
 tidy() {
-    found=$(find src tests/history tests/swarm -name '*.c' -print0 |
-        xargs -0 -P "$(nproc)" -n 4 clang-tidy --quiet -p "$build" --extra-arg=-Xclang \
-            --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1 |
-        grep -E '(warning|error):' -A4 || true)
-    [ -z "$found" ] || { echo "$found" && false; }
+    output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy --quiet -p "$build" --extra-arg=-Xclang \
+        --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1) && return
+    echo "$output" | grep -v ' generated\.$'
+    false
+}
+
+tidy_all() {
+    find src tests/history tests/swarm -name '*.c' | tidy
+}
+
+new_c() {
+    files=$(tests/lint/new_files.py '*.[ch]') && printf %s "$files" | tidy
+}
+
+new_lua() {
+    files=$(tests/lint/new_files.py 'lua/*.lua' 'scripts/*.lua' ':!*_test.lua') &&
+        printf %s "$files" | xargs -d '\n' -r tests/lint/lua_types.py
+}
+
+new_js() {
+    files=$(tests/lint/new_files.py '*.js' '*.[cm]js') &&
+        printf %s "$files" | NODE_PATH=build/npm/node_modules xargs -d '\n' -r \
+            build/npm/node_modules/.bin/eslint --config tests/lint/eslint.config.cjs --max-warnings 0
+}
+
+# Prints the output of the tests only if they fail.
+test_new_checks() {
+    output=$(python3 -B tests/lint/test_new_code.py "$build" 2>&1) || { echo "$output" && false; }
 }
 
 # Checks that each header is self-contained.
@@ -85,7 +113,11 @@ check luacheck lua
 check luacheck-node lua_in_nodes
 check python python
 check shellcheck shell
-$is_fast || check clang-tidy tidy
+check new-c new_c
+check new-lua new_lua
+check new-js new_js
+check new-self-test test_new_checks
+$is_fast || check clang-tidy tidy_all
 
 for name in $wanted; do
     case "$known " in

@@ -13,6 +13,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from command import BINARY, main, moonkeeper  # noqa: E402
+from luals import find_luals  # noqa: E402
 from scheduling import suite  # noqa: E402
 
 SOURCE = pathlib.Path(__file__).resolve().parents[3]
@@ -323,7 +324,7 @@ class Editors(InDirectory):
 
     def test_language_server(self):
         files = [f"--{kind}path={os.getcwd()}/{kind}" for kind in ("log", "meta")]
-        argv = ["lua-language-server", "--check=.", *files]
+        argv = [find_luals(), "--check=.", *files]
         self.check(argv, 'require("moonkeeper").task.sleep "1"', "param-type-mismatch")
 
 
