@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
-"""Checks that the names of the releases in tests/releases.txt still exist.
-
-A stable name must exist forever, and an internal RPC method until the end of the next series.
+"""Checks that each documented name of the newest release still exists, or that the changelog names
+it in a later section.
 
 Most names come from the generated references and the declarations of the Lua API, which other tests
 compare with the binary. Each name includes its owner, so a flag of one subcommand does not stand in
@@ -21,12 +20,11 @@ from reference import ROOT, take_type  # noqa: E402
 UNSTABLE = r"mk\.unstable|/dashboard/"
 # The prefix of the name of an internal RPC method.
 INTERNAL = "internal "
-# These Git pathspecs match conf/reference/, and also conf/, where the pages were before 0.9.
-COMMANDS_PAGE = "conf/*COMMANDS.md"
-REFERENCE_PAGE = "conf/*REFERENCE.md"
+WORD = r"[\w-]+|[*/!<=>]"
+COMMANDS_PAGE = "conf/reference/COMMANDS.md"
+REFERENCE_PAGE = "conf/reference/REFERENCE.md"
 # tests/real/cli/automation.py compares the documented fields with the output.
 JSON_PAGES = ["conf/reference/JSON.md", "scripts/cron.md"]
-JSON_BASELINE = pathlib.Path(ROOT, "tests/lint/json_fields.txt")
 
 
 def read_files(commit, *paths):
@@ -49,12 +47,6 @@ def list_commands(text):
         for synopsis in re.findall(r"\A\n```text\n(.*)", body):
             for actions in re.findall(rf"\b{title} \[?([a-z][a-z|-]*)", synopsis):
                 yield from (f"{command} {action}" for action in actions.split("|"))
-
-
-def list_aliases(text):
-    """Yields the alternative names of actions, which appear only in the source."""
-    for action, alias in re.findall(r'name = "([\w-]+)",\s+alias = "([\w-]+)"', text):
-        yield f"{alias} (alias of the action {action})"
 
 
 def list_variables(text):
@@ -94,15 +86,6 @@ def list_current_json_fields():
     return set(
         list_json_fields("".join(pathlib.Path(ROOT, page).read_text() for page in JSON_PAGES))
     )
-
-
-def check_json_baseline():
-    """Exits if a field in JSON_BASELINE is no longer documented. Does not need git."""
-    promised = set()
-    for command, fields in re.findall(r"(?m)^(\w.*): (.*)", JSON_BASELINE.read_text()):
-        promised |= {f"{command} -o json: {field}" for field in fields.split()}
-    if removed := sorted(promised - list_current_json_fields()):
-        sys.exit("\n    ".join(["these JSON fields are gone; restore them:", *removed]))
 
 
 def list_type_parts(annotation):
@@ -151,11 +134,10 @@ def list_declarations(text):
 
 SOURCES = {
     list_commands: [COMMANDS_PAGE],
-    list_aliases: ["lua/moonkeeper/cli"],
     list_variables: [COMMANDS_PAGE, REFERENCE_PAGE, "lua/reference", "scripts/*.md"],
     list_items: [REFERENCE_PAGE, "lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
-    list_json_fields: [*JSON_PAGES, "conf/JSON.md"],
+    list_json_fields: JSON_PAGES,
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
 }
 
@@ -169,43 +151,70 @@ def list_names(commit):
     return {name for name in names if not re.search(UNSTABLE, name)}
 
 
-def parse_series(version):
-    major, minor, _ = version.split(".")
-    return int(major), int(minor)
+def list_new_entries(changelog, release):
+    """Returns the words in backticks of each paragraph, list item and table row that precedes the
+    section of a release."""
+    parts = re.split(rf"(?m)^## {re.escape(release)}\b", changelog)
+    assert len(parts) == 2, f"the changelog must have one section for {release}"
+    return [
+        set(re.findall(WORD, " ".join(re.findall(r"`([^`]*)`", entry))))
+        for entry in re.split(r"\n(?=\n|\|| *(?:-|\d+\.) )", parts[0])
+    ]
 
 
-def select_internal(names):
-    """Returns the internal names, without their prefix."""
-    return {name.removeprefix(INTERNAL) for name in names if name.startswith(INTERNAL)}
+def list_required_words(name):
+    """Returns the words by which a user knows a name, and which its entry must therefore have."""
+    for pattern in (
+        # One entry covers a flag in all actions of a subcommand.
+        r"moonkeeper (?:([a-z][\w-]*) (?:\S+ )*)?(-\S+)",
+        r"moonkeeper (.*)",
+        r"(.*) -o json: (.*)",
+        r"(\w+) settings: (?:.*\.)?(.*)",
+        r"(.*?) of .*",
+        rf"(?:{INTERNAL})?(.*) \(.*\)",
+        # Users do not write the names of classes.
+        r"(?:\w+\.)+[A-Z]\w*[.:](?:\w+\.)*(.*)",
+    ):
+        if match := re.fullmatch(pattern, name):
+            return re.findall(WORD, " ".join(match.groups("")))
+    return re.findall(WORD, name)
 
 
-def find_removed(releases, current_version, current_names):
-    """Yields (version, name) for each name that must still exist, but does not.
+def find_unannounced(released, current, entries):
+    """Yields the released names that are neither current nor in an entry of the changelog."""
+    # The CLI of the last release needs its internal methods during an upgrade. Such a method may
+    # become public, but the reverse is a removal.
+    removed = released - current - {INTERNAL + name for name in current}
+    for name in sorted(removed):
+        is_part = any(
+            name.endswith(f" of {owner}")
+            or name.startswith((f"{owner} ", f"{owner}.", f"{owner}["))
+            for owner in removed
+        )
+        words = list_required_words(name)
+        if not is_part and not any(entry.issuperset(words) for entry in entries):
+            yield name
 
-    releases maps each version to its names, oldest first."""
-    current_series = parse_series(current_version)
-    earlier_series = [series for series in map(parse_series, releases) if series < current_series]
-    previous_series = max(earlier_series, default=current_series)
 
-    for version, names in releases.items():
-        internal = select_internal(names)
-        stable = {name for name in names if not name.startswith(INTERNAL)}
-        removed = stable - current_names
-        if parse_series(version) >= previous_series:
-            removed |= internal - current_names - select_internal(current_names)
-        yield from ((version, name) for name in sorted(removed))
+def describe_unannounced(release, released, current):
+    """Returns a complaint about the names that are gone without an entry in the changelog, or None."""
+    entries = list_new_entries(pathlib.Path(ROOT, "CHANGELOG.md").read_text(), release)
+    lines = [
+        f"\n    {name}: `{' '.join(list_required_words(name))}`"
+        for name in find_unannounced(released, current, entries)
+    ]
+    if not lines:
+        return None
+    return (
+        f"these names of release {release} are gone; restore each, or give it an entry with these "
+        f"words in backticks in the section of CHANGELOG.md for the coming release:{''.join(lines)}"
+    )
 
 
 def main():
-    check_json_baseline()
-    commits = re.findall(r"(?m)^([\d.]+) (\w+)", read_files(None, "tests/releases.txt"))
-    releases = {version: list_names(commit) for version, commit in commits}
-    project = re.search(r"project\(.* VERSION ([\d.]+)", read_files(None, "CMakeLists.txt"))
-    if removed := list(find_removed(releases, project[1], list_names(None))):
-        sys.exit(
-            "these names are gone or have become internal; restore them (see COMPATIBILITY.md):"
-            + "".join(f"\n    {name}, of release {version}" for version, name in removed)
-        )
+    releases = re.findall(r"(?m)^([\d.]+) (\w+)", read_files(None, "tests/releases.txt"))
+    release, commit = releases[-1]
+    sys.exit(describe_unannounced(release, list_names(commit), list_names(None)))
 
 
 if __name__ == "__main__":

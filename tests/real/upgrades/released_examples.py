@@ -14,12 +14,11 @@ from command import BINARY, environment, main  # noqa: E402
 from releases import NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
 
-# Every 1.x release runs the examples of this release, and the scripts in its manual.
+# Every later release runs the examples of this release, and the scripts in its manual.
 BASELINE = "0.11.0"
 
-# The intended differences from each release; see "Corrected behavior" in COMPATIBILITY.md. Each maps
-# the name of a scenario or a script that must now fail to a phrase from the release note that
-# explains why.
+# The intended differences from each release. Each maps the name of a scenario or a script that must
+# now fail to a phrase from the release note that explains why.
 DIFFERENCES = {BASELINE: {}}
 
 # The scenario files in tests/scenarios/recipes/, with the pages in lua/ whose examples they test.

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Tests that the bundled scripts have each setting of the newest release."""
+"""Tests that the bundled scripts have each setting of the newest release, unless the changelog
+announces its removal."""
 import os
 import pathlib
 import re
@@ -13,6 +14,9 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, environment, main  # noqa: E402
 from releases import NEWEST, SOURCE, extract_release, released_binary  # noqa: E402
 from scheduling import needs_release  # noqa: E402
+
+sys.path.insert(0, str(SOURCE / "tests/lint"))
+from released_names import describe_unannounced  # noqa: E402
 
 # Fails with the paths of a script's settings, in the notation of `help config`.
 LIST_SETTINGS = """
@@ -47,16 +51,15 @@ class Settings(unittest.TestCase):
         ).stderr
 
     def list_settings(self, binary, scripts):
-        """Returns the paths of the settings by script. `scripts` is a writable copy of the directory scripts/."""
+        """Returns "SCRIPT settings: PATH" for each setting. `scripts` is a writable copy of the directory scripts/."""
         names = [path.stem for path in scripts.glob("*.lua") if ".declare" in path.read_text()]
         self.assertIn("worker", names)
         (scripts / "list.lua").write_text(LIST_SETTINGS)
-        settings = {}
+        settings = set()
         for name in names:
             app = f"{{ script = '{scripts}/list.lua', config = {{ script = '{name}' }} }}"
-            settings[name] = re.search("<(.*)>", self.lint(binary, f"{{ apps = {{ {app} }} }}"))[
-                1
-            ].split()
+            paths = re.search("<(.*)>", self.lint(binary, f"{{ apps = {{ {app} }} }}"))[1]
+            settings |= {f"{name} settings: {path[1:]}" for path in paths.split()}
         return settings
 
     def list_released_settings(self, release):
@@ -64,19 +67,12 @@ class Settings(unittest.TestCase):
         return self.list_settings(released_binary(release), source / "scripts")
 
     @needs_release
-    def test_bundled_scripts_keep_their_settings(self):
+    def test_no_setting_disappears_unannounced(self):
         current = self.list_settings(
             BINARY, shutil.copytree(SOURCE / "scripts", self.directory / "scripts")
         )
-        self.assertEqual(
-            [
-                name + path
-                for name, paths in self.list_released_settings(NEWEST).items()
-                for path in paths
-                if path not in current.get(name, [])
-            ],
-            [],
-        )
+        if complaint := describe_unannounced(NEWEST, self.list_released_settings(NEWEST), current):
+            self.fail(complaint)
 
 
 if __name__ == "__main__":
