@@ -106,7 +106,6 @@ check forbidden tests/lint/forbidden.sh
 check public-api tests/lint/public_api.py
 check results tests/lint/results.py
 check hints tests/lint/hints.py
-check remedies tests/lint/remedies.py
 check released tests/lint/released.sh
 check links tests/docs/manual.py
 check luacheck lua

@@ -1,7 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands in the remedies of errors as they are printed, and checks their results.
-
-tests/lint/remedies.txt lists all such remedies, including those that other files test."""
+"""Runs the commands in the remedies of errors as they are printed, and checks their results."""
 import json
 import os
 import pathlib
