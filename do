@@ -57,16 +57,12 @@ Usage: ./do COMMAND
       --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
       --portable        Build instead an archive for any current Linux, in build-portable/archive/;
                         requires Debian 12
-  release-check         Run the checks for a release that have no result for the current files;
-                        requires root, and takes several hours
-      STEP...           Run only these steps, even if they have a result
-      --series          Run instead the checks of the style and the tests, once per series
-      --status          Only print the results
+  dependencies          Install the packages that .ci/run --full needs for its own commands
   clean                 Remove all build directories
   help                  Show this message
 
 Missing dependencies are installed with apt-get, as root or through sudo. On other systems, they are
-listed. Only test --interop, bench and release-check install packages that contain services.
+listed. Only test --interop and bench install packages that contain services.
 TEXT
 }
 
@@ -568,19 +564,9 @@ do_package() {
     ls "$dir"/moonkeeper_*.deb
 }
 
-do_release_check() {
-    case $* in
-    *--status* | -h | --help) ;;
-    *)
-        [ "$(id -u)" -eq 0 ] || usage_error "requires root; run it on a disposable host"
-        # These are for the steps that do not install their own packages.
-        # shellcheck disable=SC2086
-        install_packages $build_packages $test_packages $arm64_packages ansible-core ccache
-        # After an edit, the package and each new build directory compile only what has changed.
-        export CMAKE_C_COMPILER_LAUNCHER=ccache
-        ;;
-    esac
-    exec tests/release/check.py "$@"
+do_dependencies() {
+    # shellcheck disable=SC2086
+    install_packages $build_packages $test_packages $arm64_packages ansible-core
 }
 
 subcommand=${1:-help}
@@ -601,7 +587,7 @@ fuzz) do_fuzz "$@" ;;
 reference) do_reference ;;
 docs) do_docs ;;
 package) do_package "$@" ;;
-release-check) do_release_check "$@" ;;
+dependencies) do_dependencies ;;
 clean) rm -rf build build-* ;;
 help | -h | --help) usage ;;
 *)

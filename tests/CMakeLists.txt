@@ -109,7 +109,7 @@ list(TRANSFORM scenario_directories PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/scenario
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS scenarios/subjects.txt)
 
 foreach(part history fuzz bench real interop systemd vm traces model types scenarios
-             swarm mutate release lint)
+             swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

@@ -1,9 +1,13 @@
 #!/bin/sh
-# Runs a command with the Debian package of the current commit: with_package.sh COMMAND...
+# Runs a command with the Debian package of the current files: with_package.sh COMMAND...
 #
-# All steps of the release check thereby test the package that is shipped, and build it only once.
+# The steps of .ci/run --full thereby test the package that is shipped, and build it only once.
 set -eu
-files=$(git ls-tree -r HEAD | grep -v tests/release/results.jsonl | git hash-object --stdin)
+files=$({
+    git ls-tree HEAD
+    git diff --binary HEAD
+    git ls-files -z --others --exclude-standard | xargs -0 -r sha256sum
+} | git hash-object --stdin)
 # ./do package empties this directory, so the file cannot describe another package.
 if ! grep -qsx "$files" build/package/files; then
     ./do package
@@ -11,6 +15,6 @@ if ! grep -qsx "$files" build/package/files; then
 fi
 ./do build
 MK_PACKAGE=$(realpath build/package/moonkeeper_*.deb)
-# Unlike CI, a release must not skip these tests.
+# A release must not skip these tests.
 export MK_PACKAGE MK_ALLOWED_SKIPS=
 exec "$@"

@@ -2,7 +2,9 @@
 """Checks that tests/run.py and .ci/run never count a skipped, missing or flaky test as passed."""
 import os
 import pathlib
+import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -27,6 +29,8 @@ endforeach()
 DO = """#!/bin/sh
 case $* in
 lint*) exit 1 ;;
+model) kill -INT 0 ;;
+mutate) echo "older: ${MK_OLDER:-}" ;;
 "test --real") echo "2 passed, 3 failed, 0 skipped" && exit 1 ;;
 *) echo "10 passed, 0 failed, 1 skipped" ;;
 esac
@@ -75,19 +79,51 @@ class Summary(unittest.TestCase):
 
 class Steps(unittest.TestCase):
     def run_steps(self, *steps):
-        """Returns the exit status and the last line of output."""
+        """Returns the exit status and the last line of output. Saves all of it in self.output."""
         with tempfile.TemporaryDirectory() as directory:
             root = pathlib.Path(directory)
             shutil.copytree(SOURCE / ".ci", root / ".ci")
             (root / "do").write_text(DO)
             (root / "do").chmod(0o755)
             result = subprocess.run(
-                ["bash", root / ".ci" / "run", *steps], capture_output=True, text=True, check=False
+                ["bash", root / ".ci" / "run", *steps],
+                env={**os.environ, "MK_OLDER": "left over"},
+                capture_output=True,
+                text=True,
+                check=False,
+                start_new_session=True,
+                # A shell cannot trap a signal that it has inherited as ignored.
+                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
             )
+        self.output = result.stdout
         return result.returncode, result.stdout.rstrip().rpartition("\n")[2]
 
     def test_failed_step_does_not_hide_later_steps(self):
         self.assertEqual(self.run_steps(), (1, "32 passed, 4 failed, 3 skipped"))
+        self.assertIn("have not passed: .ci/run lint real\n", self.output)
+
+    def test_interruption_lists_the_remaining_steps(self):
+        result = self.run_steps("lint", "test", "model", "slow")
+        self.assertEqual(result, (130, "10 passed, 2 failed, 1 skipped"))
+        self.assertIn("have not passed: .ci/run lint model slow\n", self.output)
+
+    def test_full_run_resumes_at_a_step(self):
+        self.run_steps("--from", "containers")
+        self.assertEqual(
+            re.findall(r"(?m)^==== (\S+)$", self.output), ["containers", "mutate", "summary"]
+        )
+        self.assertEqual(self.run_steps("--from", "lnog"), (2, ""))
+
+    def test_full_run_has_every_step(self):
+        self.run_steps("--help")
+        listed = " ".join(re.findall(r"(?m)^    (.*)", self.output)).split()
+        self.assertCountEqual(
+            listed, re.findall(r"(?m)^step_(.*)\(", (SOURCE / ".ci/run").read_text())
+        )
+
+    def test_variables_of_a_manual_run_are_ignored(self):
+        self.run_steps("mutate")
+        self.assertIn("older: \n", self.output)
 
     def test_steps_run_by_name(self):
         self.assertEqual(self.run_steps("long"), (0, "10 passed, 0 failed, 1 skipped"))
