@@ -23,6 +23,7 @@ local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local output = require "moonkeeper.queue.output"
 local Placement = require "moonkeeper.queue.placement"
 local Session = require "moonkeeper.queue.session"
 local task = require "moonkeeper.api.task"
@@ -309,7 +310,7 @@ end
 -- ---- shutdown -----------------------------------------------------------------------------------
 
 -- Lets the attempts finish for finish_ms, and stops the rest. Then waits for the delivery of their
--- results, and saves the remaining results.
+-- results, and saves the remaining results and the output.
 ---@param self queue.Executor
 local function shut_down(self)
   local function is_idle()
@@ -335,6 +336,7 @@ local function shut_down(self)
     session.wake:set()
   end
   save_results(self)
+  self.queue.output:flush()
 end
 
 -- Registers the shutdown hook again if it needs another time limit. The node waits for the hook
@@ -347,6 +349,7 @@ local function update_shutdown_hook(self)
     + Session.REPORT_MS
     + DELIVER_MS
     + SAVE_MS
+    + output.FLUSH_MS
   if timeout_ms == self.shutdown_timeout_ms or self.is_closed then
     return
   end
@@ -657,6 +660,7 @@ function Executor:run()
     -- Offer no slots and make no claims.
     exchange(self, 0, {}, { timeout_ms = Session.REPORT_MS })
     save_results(self)
+    self.queue.output:flush()
   end)
   self.store:loop(self.wake, step, self)
 end

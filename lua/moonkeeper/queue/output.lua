@@ -43,9 +43,10 @@ local HOLD_MS = 1000 -- time for which short output stays in memory, in case it 
 local PROBE_MS = 10000 -- interval for checking whether a disk that has failed works again
 -- minimum interval between sweeps, because a large purge consists of many commands
 local SWEEP_MS = 1000
+local FLUSH_MS = 3000 -- time to write the backlog when the node or the app stops
 local FAILED = ".failed"
 
-local output = {}
+local output = { FLUSH_MS = FLUSH_MS }
 
 local function digest(text)
   return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text)))
@@ -93,6 +94,7 @@ end
 ---@field backlog_bytes integer
 ---@field has_work mk.TaskEvent Wakes the writing task.
 ---@field progress mk.TaskEvent Set when that task has made room in the backlog or finished its work.
+---@field has_stopped boolean? Whether that task has been canceled.
 ---@field running table<string, queue.Log> By attempt name, the open logs that have output.
 ---@field purges table<string, integer> By kind, the log index of its latest purge.
 ---@field is_reading boolean? Whether a file is being read for a client.
@@ -134,6 +136,8 @@ function Archive:load()
   if err and err.code ~= "not_found" then
     return err
   end
+  -- A canceled call may have added some of the files.
+  self.parts, self.used_bytes, self.file_count = {}, 0, 0
   for _, file in ipairs(files or {}) do
     local name, offset, suffix = file:match "^(%x+%-%x+%-%x+)%.(%d+)(.*)$"
     local info = name and retry_while_busy(core.fs.stat, self.dir .. "/" .. file)
@@ -320,31 +324,81 @@ function Archive:record_owner()
   end
 end
 
--- Writes the backlog forever. The existing files are not listed before they are needed, because the
--- previous instance of the app may still be writing after a reload.
+-- Empties the backlog. With `should_probe`, tests the disk first. The existing files are not listed
+-- before they are needed, because the previous instance of the app may still be writing after a
+-- reload.
+function Archive:write_backlog(should_probe)
+  local err
+  if not self.is_loaded then
+    err = self:load()
+  end
+  if should_probe and not err then
+    err = self:probe()
+  end
+  while self.first <= self.last do
+    local chunk = self.backlog[self.first]
+    chunk.is_sealed = true
+    if self.is_loaded then -- Otherwise, the chunk is lost, and `err` says why.
+      err = self:process(chunk)
+    end
+    self:dequeue()
+  end
+  self:set_problem(err and err.message)
+  self.progress:set()
+end
+
+-- Writes the backlog until the app stops.
 function Archive:write_loop()
+  core.defer(function()
+    self.has_stopped = true
+    self.progress:set()
+  end)
   self:record_owner()
   while true do
     local timeout_ms = self.has_problem and PROBE_MS or nil
     local is_idle = not self.has_work:wait(timeout_ms)
     self.has_work:clear()
-    local err
-    if not self.is_loaded then
-      err = self:load()
+    self:write_backlog(is_idle)
+  end
+end
+
+-- Removes the oldest chunk if the canceled writing task has already appended it. The file calls of
+-- an app run in order, so the size of the file includes an append that was still pending.
+function Archive:dequeue_if_saved()
+  local chunk = self.backlog[self.first]
+  local parts = chunk.is_sealed and chunk.data ~= "" and self.parts[chunk.name]
+  if not parts then
+    return
+  end
+  local part = parts[#parts]
+  local info = retry_while_busy(core.fs.stat, self:path(chunk.name, part))
+  if info and part.offset + info.size > chunk.offset then
+    self.used_bytes = self.used_bytes + info.size - part.size
+    part.size = info.size
+    self:dequeue()
+  end
+end
+
+--- Waits up to FLUSH_MS until the backlog has been written. A result does not wait for its output,
+--- so this must precede the end of the node or the app. It also works in a deferred function.
+function Archive:flush()
+  local function is_empty()
+    return self.first > self.last
+  end
+  if is_empty() then
+    return
+  end
+  task.with_timeout(FLUSH_MS, function()
+    self.progress:wait_until(function()
+      return is_empty() or self.has_stopped
+    end)
+    if not is_empty() then
+      self:dequeue_if_saved()
+      self:write_backlog(false)
     end
-    if is_idle and not err then
-      err = self:probe()
-    end
-    while self.first <= self.last do
-      local chunk = self.backlog[self.first]
-      chunk.is_sealed = true
-      if self.is_loaded then -- Otherwise, the chunk is lost, and `err` says why.
-        err = self:process(chunk)
-      end
-      self:dequeue()
-    end
-    self:set_problem(err and err.message)
-    self.progress:set()
+  end)
+  if not is_empty() then
+    core.log("warn", "cannot save the output of attempts in time", { bytes = self.backlog_bytes })
   end
 end
 

@@ -143,6 +143,52 @@ t.it("the warning ends with the disk's failure, even without further output", fu
   t.eq({ find_warning(c), eval "return usage()" }, { nil, 0, 0 })
 end)
 
+t.describe("output that waits for the disk", function()
+  local OUTPUT = ("0123456789\n"):rep(20000)
+
+  -- Returns a cluster, and a task that has finished long before its output has been written.
+  local function finish_task(fault, ms)
+    local c = tasks.cluster("sim", {}, { n = 1 })
+    c:program("greets", { run_ms = 10, stdout = OUTPUT })
+    tasks.start(c)
+    c:disk(1, fault, { of = "scripts", ms = ms })
+    local id = tasks.submit(c, { kind = "greet" })
+    tasks.wait(c, id, "done")
+    return c, id
+  end
+
+  local function assert_complete(c, id)
+    tasks.wait_workers(c)
+    local body = t.ok(c:node(1):http("GET", "/queues/tasks/" .. id .. "/output")).body
+    t.eq(#body, #OUTPUT)
+    t.ok(body == OUTPUT)
+  end
+
+  t.it("survives a shutdown", function()
+    local c <close>, id = finish_task("slow", 100)
+    c:stop(1)
+    c:restart(1)
+    assert_complete(c, id)
+  end)
+
+  -- The restart interrupts the listing of the files, the first append, and later ones.
+  for delay_ms = 0, 600, 150 do
+    t.it(("survives a restart of the app after %d ms"):format(delay_ms), function()
+      local c <close>, id = finish_task("slow", 100)
+      c:run_for(delay_ms)
+      t.ok(c:reload(1, { force = true }))
+      assert_complete(c, id)
+    end)
+  end
+
+  t.it("delays a shutdown only briefly if the disk hangs", function()
+    local c <close> = finish_task("stall", 60000)
+    local start_ms = c:now_ms()
+    c:stop(1)
+    t.le(c:now_ms() - start_ms, 4000)
+  end)
+end)
+
 t.describe("deletion [slow]", function()
   local function deploy(c, name)
     local config = { prefix = name, kinds = { a = { argv = { "fails" }, nodes = { "n3" } } } }
