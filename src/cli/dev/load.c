@@ -23,6 +23,7 @@ enum {
     SAMPLES_MAX = 1 << 24,
     READ_BYTES = 65536,
     CONNECT_US = 5000000,
+    FIRST_REPLY_US = 5000000,
     SETTLE_US = 5000000,
     EVENTS_MAX = 64,
     POLL_MS = 20,
@@ -237,10 +238,14 @@ static void summarize(struct run *run)
     r->max_us = percentile(run, 1.0);
 }
 
-static bool is_complete(const struct run *run)
+static bool is_complete(const struct run *run, uint64_t elapsed_us)
 {
     uint64_t replied = run->result->done + run->result->errors;
-    return run->options->requests > 0 && replied >= run->options->requests;
+    if (run->options->requests > 0 && replied >= run->options->requests) {
+        return true;
+    }
+    /* On a slow disk or a busy host, the first reply can take longer than a short run. */
+    return elapsed_us >= run->options->duration_us && (replied > 0 || elapsed_us >= FIRST_REPLY_US);
 }
 
 /* Waits briefly for the connections, and serves those that are ready. */
@@ -283,7 +288,7 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
 {
     int poller = epoll_create1(EPOLL_CLOEXEC);
     enum err e = ERR_OK;
-    uint64_t began = now_ns(), end = began + run->options->duration_us * 1000;
+    uint64_t began = now_ns();
     for (uint32_t i = 0; i < run->options->connections && e == ERR_OK; i++) {
         struct epoll_event event = {.events = EPOLLIN | EPOLLOUT | EPOLLET,
                                     .data.ptr = &connections[i]};
@@ -291,7 +296,7 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
         fill_pipeline(run, &connections[i]);
         e = flush_out(run, &connections[i]);
     }
-    while (e == ERR_OK && now_ns() < end && !is_complete(run) && interrupt_count() == 0) {
+    while (e == ERR_OK && !is_complete(run, (now_ns() - began) / 1000) && interrupt_count() == 0) {
         e = serve_connections(run, poller);
     }
     run->result->seconds = (double)(now_ns() - began) / 1e9;

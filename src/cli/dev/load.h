@@ -34,7 +34,7 @@ struct load_result {
 };
 
 /* Generates load until the run is complete or interrupted, and then waits for the requests in
- * flight. Errors: INVALID; UNREACHABLE if a connection could not be established or was lost. */
+ * flight. A run that has had no reply lasts at least 5 s. Errors: INVALID; UNREACHABLE if a connection could not be established or was lost. */
 enum err load_run(const struct load_options *options, struct load_result *out,
                   struct errmsg *errmsg);
 

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
@@ -461,6 +462,21 @@ class BenchOnCluster(unittest.TestCase):
             self.assertRegex(process.stderr.read(), r"interrupted\n$")
             self.assertEqual(process.wait(TIMEOUT), 1)
             self.assert_only_other_keys()
+
+    def test_first_reply_may_take_longer_than_the_measurement(self):
+        self.cluster.wait_settled()
+        pids = [node.node_pid() for node in self.cluster.nodes]
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        argv = [BINARY, "bench", "--for", "2ms", "-e", self.endpoints, "--timeout", f"{TIMEOUT}s"]
+        with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment()) as bench:
+            self.assertTrue(any("measuring throughput" in line for line in bench.stderr))
+            time.sleep(1)  # The stall outlasts the warm-up.
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+            errors = bench.stderr.read()
+        self.assertEqual(bench.returncode, 0, errors)
+        self.assert_only_other_keys()
 
     def test_printed_command_deletes_the_keys_that_remain(self):
         process = self.start_bench()
