@@ -11,12 +11,14 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import raise_file_limit, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
+from stopwatch import Stopwatch  # noqa: E402
 
 CONNECTIONS_MAX = 2048
 LARGE = 900_000
 BUDGET_BYTES = 32 << 20  # Clients that need no token get twice as much.
 HELD_MAX_KIB = 96 << 10  # The budget, one response with its copies, and allocator overhead.
 TIMEOUT = 20
+BUSY_HOST_TIMEOUT = 120
 
 
 class HttpClients(unittest.TestCase):
@@ -45,11 +47,15 @@ class HttpClients(unittest.TestCase):
             return next(int(line.split()[1]) for line in f if line.startswith("VmHWM"))
 
     def request(self, method, path, body=None):
-        connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=TIMEOUT)
+        stopwatch = Stopwatch([self.pid])
+        connection = http.client.HTTPConnection(
+            "127.0.0.1", self.node.http, timeout=BUSY_HOST_TIMEOUT
+        )
         try:
             connection.request(method, path, body)
             response = connection.getresponse()
             response.read()
+            stopwatch.assert_below(TIMEOUT, f"{method} {path}")
             return response.status
         finally:
             connection.close()

@@ -16,6 +16,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import STABLE_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
+from stopwatch import Stopwatch  # noqa: E402
 
 TIMEOUT = STABLE_ELECTION_MS[0] / 2000  # seconds, half of the shortest election timeout
 
@@ -110,11 +111,17 @@ class GracefulShutdown(unittest.TestCase):
     def test_simultaneous_shutdown_does_not_block(self):
         with Cluster(BINARY) as cluster:
             cluster.wait_settled()
-            begin = time.monotonic()
+            stopwatch = Stopwatch(x.node_pid() for x in cluster.nodes)
+
+            def have_exited():
+                stopwatch.measure_wait()
+                return all(x.process.poll() is not None for x in cluster.nodes)
+
             for x in cluster.nodes:
                 x.process.terminate()
-            self.assertEqual([x.process.wait(20) for x in cluster.nodes], [0, 0, 0])
-            self.assertLess(time.monotonic() - begin, 5)
+            wait_until(have_exited, 60, "the nodes to exit")
+            stopwatch.assert_below(5, "the shutdown")
+            self.assertEqual([x.process.returncode for x in cluster.nodes], [0, 0, 0])
 
 
 class ForcedShutdown(unittest.TestCase):

@@ -6,7 +6,6 @@ import pathlib
 import re
 import socket
 import sys
-import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
@@ -14,8 +13,10 @@ from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from mistake_table import MACHINE, MISTAKES  # noqa: E402
 from scheduling import serial, suite  # noqa: E402
+from stopwatch import Stopwatch  # noqa: E402
 
 RECOVERY_SECONDS = 5
+REQUEST_SECONDS = 5  # the default time limit of a script's request
 
 HEALTHY = """
 local mk = require "moonkeeper"
@@ -23,13 +24,15 @@ mk.singleton("service", function()
   mk.exec.run { "sh", "-c", "echo $$ >> DIRECTORY/starts; exec sleep 3600" }
   error "the service has exited"
 end)
+-- The test limits the time of these requests, because it can tell when the host is busy.
+local PATIENT = { timeout_ms = 50000 }
+mk.command("write", function() assert(mk.kv.set("probe", 1, PATIENT)) end, { help = "Write a key" })
+mk.command("read", function() assert(mk.kv.get("probe", PATIENT)) end, { help = "Read it" })
 mk.command("probe", function()
-  assert(mk.kv.set("probe", 1))
-  assert(mk.kv.get "probe")
   assert(mk.fs.write("DIRECTORY/probe-" .. mk.info().id, ""))
   assert(select(2, mk.http.get("SILENT_URL", { timeout_ms = 1 })).code == "timeout")
   return assert(mk.exec.run { "true" }).code
-end, { help = "Use each resource of the node" })
+end, { help = "Use each other resource of the node" })
 """
 
 # The mistake runs once the app has been deployed, as if an unusual input had arrived.
@@ -110,16 +113,20 @@ class Mistakes(unittest.TestCase):
                     TIMEOUT,
                     "the end of the script",
                 )
+            for request in "write", "read":
+                stopwatch = Stopwatch(self.pids)
+                self.cli("apps", "call", "healthy", request, "--all")
+                stopwatch.assert_below(REQUEST_SECONDS, f"the healthy app's {request}")
             self.cli("apps", "call", "healthy", "probe", "--all")
         finally:
-            started = time.monotonic()
+            stopwatch = Stopwatch(self.pids)
             self.cli("apps", "remove", "faulty", "--purge")
         wait_until(
             lambda: not any(node_has_app(node, "faulty") for node in self.cluster.nodes),
             TIMEOUT,
             "the removal",
         )
-        self.assertLess(time.monotonic() - started, RECOVERY_SECONDS)
+        stopwatch.assert_below(RECOVERY_SECONDS, "the removal")
         self.assertEqual(
             [text for text in self.problems() if "healthy" in text or "faulty.lua" in text], []
         )

@@ -25,6 +25,7 @@ from certificates import DAY, Key, write  # noqa: E402
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
+from stopwatch import Stopwatch  # noqa: E402
 
 SECRET = "0123456789abcdef"
 CLIENT_HELLO = (pathlib.Path(__file__).parent / "../../fuzz/corpus/tls/hello").read_bytes()
@@ -155,7 +156,9 @@ class Tls(unittest.TestCase):
             s.sendall(b"\x16\x03\x01\x02\x00\x01" + os.urandom(i % 400))
             connections.append(s)
         self.node = leader
-        self.cli("kv", "set", "a", "1")
+        stopwatch = Stopwatch(x.node_pid() for x in self.cluster.nodes)
+        self.cli("kv", "set", "a", "1", "--timeout=25s")
+        stopwatch.assert_below(5, "the write")  # the default of --timeout
         self.assertEqual(leader.status()["term"], before)
         for s in connections:
             s.close()
