@@ -57,6 +57,8 @@ class Guest:
     def boot(self):
         self.process = subprocess.Popen(
             [
+                # To the guest, a wait for a CPU of the machine looks like a pause of its node.
+                *("nice", "-n", "-15"),
                 QEMU,
                 "-nodefaults",
                 *("-accel", "tcg"),

@@ -16,6 +16,7 @@ import command  # noqa: E402
 from guest import KERNEL_PACKAGE, QEMU, TIMEOUT, Guest  # noqa: E402
 from hosts import skip  # noqa: E402
 from observer import Observer  # noqa: E402
+from stopwatch import Stopwatch  # noqa: E402
 from systemd_hosts import JOURNAL_LINES, HostsTest, main, poll  # noqa: E402
 
 HOG_ADDRESS = "10.0.0.254", 9001
@@ -192,8 +193,12 @@ class Interruption(GuestTest):
     def assert_no_interruption(self):
         self.move_work_to_guest()
         before = self.wait_for_work()
+        stopwatch = Stopwatch([self.guest.process.pid])
         yield
-        self.assertEqual(self.wait_for_work(), before)
+        after = self.wait_for_work()
+        self.assertEqual(
+            after, before, f"the guest waited {stopwatch.measure_wait():.1f} s for a CPU"
+        )
 
     def test_oom_killer_ends_only_the_job(self):
         with self.assert_no_interruption(), self.run_hog("hold") as hog:
