@@ -9,7 +9,23 @@
 #include "cli/client/client.h"
 #include "daemon/addresses.h"
 #include "node/core/address_book.h"
+#include "node/membership/member_change.h"
 #include "os/posix_fs.h"
+
+static enum err change_address(struct membership *members, const struct offline_update *update,
+                               struct errmsg *errmsg)
+{
+    if (strlen(update->name) > MEMBER_NAME_MAX || strlen(update->address) > MEMBER_ADDRESS_MAX) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot update member: the limits are %d bytes for the name and %d bytes "
+                          "for the address",
+                          MEMBER_NAME_MAX, MEMBER_ADDRESS_MAX);
+    }
+    struct member_change change = {.kind = MEMBER_CHANGE_UPDATE};
+    snprintf(change.name, sizeof change.name, "%s", update->name);
+    snprintf(change.address, sizeof change.address, "%s", update->address);
+    return member_change_apply(members, &change, 0, errmsg);
+}
 
 static enum err update_address_book(const struct fs_port *fs, const struct offline_update *update,
                                     bool *changed, struct errmsg *errmsg)
@@ -22,7 +38,11 @@ static enum err update_address_book(const struct fs_port *fs, const struct offli
     }
     const struct membership_member *member = membership_find_name(&node.members, update->name);
     *changed = member != NULL && strcmp(member->address, update->address) != 0;
-    return address_book_update_file(fs, &node.members, update->name, update->address, errmsg);
+    e = change_address(&node.members, update, errmsg);
+    if (e != ERR_OK && e != ERR_EXISTS) {
+        return e;
+    }
+    return address_book_save(fs, &node.members, errmsg);
 }
 
 /* Takes the lock that a running node holds, so that the node can neither run nor start

@@ -202,7 +202,7 @@ static const char *describe_progress(const struct node *n)
     if (node_quarantine(n) != NULL) {
         return "a quarantined node is not repaired";
     }
-    if (disk_full_locally(n) || n->snapshot_take.failures > 0) {
+    if (refusal_is_disk_full(n) || n->snapshot_take.failures > 0) {
         return "the repair needs free space on a writable disk";
     }
     if (repair_compact_index(n) > n->apply.last_applied) {

@@ -86,7 +86,7 @@ static bool is_due(const struct node *n)
         store_is_space_low(n->store) && t->log_bytes >= store_segment_bytes(n->store) / 2;
     /* The pause after a successful snapshot must not let the log grow without bound. */
     bool is_overdue =
-        (o->bytes != 0 && t->log_bytes >= 2 * o->bytes) || (frees_space && disk_full_locally(n));
+        (o->bytes != 0 && t->log_bytes >= 2 * o->bytes) || (frees_space && refusal_is_disk_full(n));
     bool repairs = repair_needs_snapshot(n);
     if ((is_overdue || repairs) && t->failures == 0) {
         return true;
@@ -259,7 +259,7 @@ void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn re
         message = "this node is installing a snapshot from the leader";
     } else if (store_probe_error(n->store) != NULL) {
         err = ERR_NO_SPACE;
-        message = disk_full_local_reason(n);
+        message = refusal_local_disk_reason(n);
     } else if (t->waiters_count >= WAITERS_MAX) {
         err = ERR_BUSY;
         message = "too many pending snapshot requests";

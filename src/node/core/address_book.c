@@ -5,7 +5,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "node/core/member_change.h"
 #include "store/small_file.h"
 
 static const char file_name[] = "addresses"; /* One line per record: ID VERSION ADDRESS. */
@@ -145,8 +144,8 @@ enum err address_book_load(const struct fs_port *fs, const struct log *log,
     return e == ERR_NOT_FOUND ? ERR_OK : e;
 }
 
-static enum err save_addresses(const struct fs_port *fs, const struct membership *members,
-                               struct errmsg *errmsg)
+enum err address_book_save(const struct fs_port *fs, const struct membership *members,
+                           struct errmsg *errmsg)
 {
     struct buffer text = {0};
     for (uint32_t i = 0; i < members->count; i++) {
@@ -157,24 +156,4 @@ static enum err save_addresses(const struct fs_port *fs, const struct membership
     enum err e = small_file_replace(fs, file_name, &text, errmsg);
     buffer_close(&text);
     return e;
-}
-
-enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
-                                  const char *name, const char *address, struct errmsg *errmsg)
-{
-    if (strlen(name) > MEMBER_NAME_MAX || strlen(address) > MEMBER_ADDRESS_MAX) {
-        return err_format(errmsg, ERR_INVALID,
-                          "cannot update member: the limits are %d bytes for the name and %d bytes "
-                          "for the address",
-                          MEMBER_NAME_MAX, MEMBER_ADDRESS_MAX);
-    }
-    struct member_change update = {.kind = MEMBER_CHANGE_UPDATE};
-    snprintf(update.name, sizeof update.name, "%s", name);
-    snprintf(update.address, sizeof update.address, "%s", address);
-    struct membership updated = *members;
-    enum err e = member_change_apply(&updated, &update, 0, errmsg);
-    if (e != ERR_OK && e != ERR_EXISTS) {
-        return e;
-    }
-    return save_addresses(fs, &updated, errmsg);
 }

@@ -39,9 +39,9 @@ bool address_book_merge(struct address_book *book, const struct membership *memb
  * address is a health problem that has its own remedy. log may be NULL. Blocks. Errors: BUSY. */
 enum err address_book_load(const struct fs_port *fs, const struct log *log,
                            struct address_book *out, struct errmsg *errmsg);
-/* Changes one address in the file. members comes from restore_inspect(). The caller must hold the
- * data directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
-enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
-                                  const char *name, const char *address, struct errmsg *errmsg);
+/* Writes the addresses of members to the file. The caller must hold the data directory lock.
+ * Blocks. Errors: IO, NO_SPACE. */
+enum err address_book_save(const struct fs_port *fs, const struct membership *members,
+                           struct errmsg *errmsg);
 
 #endif

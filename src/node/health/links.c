@@ -252,7 +252,7 @@ static struct voters count_voters(struct node *n, const struct membership *membe
         v.total++;
         if (members->at[i].id == n->id) {
             v.reachable++;
-            if (disk_full_locally(n) || health_is_disk_failing(n)) {
+            if (refusal_is_disk_full(n) || health_is_disk_failing(n)) {
                 v.unwritable++;
             }
         } else if (link != NULL && !health_link_has_failed(n, link)) {

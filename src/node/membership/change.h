@@ -2,7 +2,7 @@
 #ifndef MK_NODE_MEMBERSHIP_CHANGE_H
 #define MK_NODE_MEMBERSHIP_CHANGE_H
 
-#include "node/core/member_change.h"
+#include "node/membership/member_change.h"
 #include "node/node.h"
 #include "raft/raft.h"
 

@@ -176,7 +176,7 @@ void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_ind
 enum err batch_propose_entry(struct node *n, const struct entry *e,
                              const struct raft_members *config, struct raft_pos *at)
 {
-    if (disk_full_locally(n)) {
+    if (refusal_is_disk_full(n)) {
         return ERR_NO_SPACE;
     }
     struct batch *b = &n->proposals.batch;
@@ -386,7 +386,7 @@ void batch_round(struct node *n)
         return;
     }
     n->proposals.delay_until_us = 0;
-    const char *full_reason = disk_full_reason(n);
+    const char *full_reason = refusal_disk_reason(n);
     if (full_reason != NULL) {
         reject_no_space(n, full_reason);
     }

@@ -234,7 +234,7 @@ static void queue_command(struct node *n, struct pending *x)
 /* Checks the conditions that do not depend on the user. May set *message on an error. */
 static enum err check_admission(struct node *n, const struct proposal *q, const char **message)
 {
-    if (n->failed || shutdown_rejects_requests(n)) {
+    if (n->failed || refusal_is_shutting_down(n)) {
         return ERR_SHUTDOWN;
     }
     /* The source of a state machine has its own limit, so that a low proposal_bytes_max cannot
@@ -249,7 +249,7 @@ static enum err check_admission(struct node *n, const struct proposal *q, const 
         return ERR_NOT_LEADER;
     }
     /* Even a follower must store and apply the entry before it can reply. */
-    *message = disk_full_reason(n);
+    *message = refusal_disk_reason(n);
     if (*message != NULL) {
         return ERR_NO_SPACE;
     }

@@ -171,7 +171,7 @@ static bool has_capacity(struct node *n, const struct read_request *q)
 /* May set *message on an error. */
 static enum err check_admission(struct node *n, const struct read_request *q, const char **message)
 {
-    if (n->failed || shutdown_rejects_requests(n)) {
+    if (n->failed || refusal_is_shutting_down(n)) {
         return ERR_SHUTDOWN;
     }
     if (n->stuck.at != 0 && q->kind != READ_INDEX && q->level != READ_LOCAL) {
@@ -343,7 +343,7 @@ static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struc
 
 static bool can_apply_entries(struct node *n)
 {
-    return n->stuck.at == 0 && !disk_full_locally(n);
+    return n->stuck.at == 0 && !refusal_is_disk_full(n);
 }
 
 /* Makes a long poll that has found no changes wait for the next one. */
@@ -485,7 +485,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             x->version = n->apply.last_applied + 1;
             bool reports_progress =
                 x->watched_only && kv_history_is_progress_due(&n->history, x->recorded_bytes);
-            if (x->long_poll && !reports_progress && !shutdown_rejects_requests(n)) {
+            if (x->long_poll && !reports_progress && !refusal_is_shutting_down(n)) {
                 block_poll(n, x, q.keys.prefix);
                 return;
             }
@@ -510,7 +510,7 @@ static void serve_query(struct node *n, struct pending_read *x)
         machine_errors_add(n, query.machine, &errmsg);
     }
     /* A blocking query waits for a write if the caller already has this version of the result. */
-    if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
+    if (err == ERR_OK && x->read_set != NULL && !refusal_is_shutting_down(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
         x->was_held = false;
         state_watch(n->state, x->read_set);
@@ -591,9 +591,9 @@ void reads_fail_blocked(struct node *n)
 static void reject_no_space(struct node *n)
 {
     struct read_batch *b;
-    raft_index last = disk_full_last_index(n);
+    raft_index last = refusal_last_storable_index(n);
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > last) {
-        fail_read(n, TAILQ_FIRST(&b->reads), ERR_NO_SPACE, disk_full_local_reason(n));
+        fail_read(n, TAILQ_FIRST(&b->reads), ERR_NO_SPACE, refusal_local_disk_reason(n));
     }
 }
 
@@ -764,7 +764,7 @@ static void release_batches(struct node *n)
 static void fail_unreachable_reads(struct node *n)
 {
     struct reads *r = &n->reads;
-    if (!TAILQ_EMPTY(&r->indexed) && disk_full_locally(n)) {
+    if (!TAILQ_EMPTY(&r->indexed) && refusal_is_disk_full(n)) {
         reject_no_space(n);
     }
     while (n->stuck.at != 0 && !TAILQ_EMPTY(&r->indexed)) {

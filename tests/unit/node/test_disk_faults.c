@@ -3,7 +3,7 @@
 #include "rig.h"
 
 #include "node/node_internal.h"
-#include "node/requests/disk_full.h"
+#include "node/requests/refusal.h"
 #include "sim/fs/disk.h"
 
 static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":2000}]";
@@ -36,10 +36,10 @@ static struct node *node_of(struct cluster *c, uint32_t host)
 /* Segments are preallocated, so writes succeed until a new segment is needed. */
 static void write_until_full(struct cluster *c, uint32_t host)
 {
-    for (int i = 0; i < 1000 && !disk_full_locally(node_of(c, host)); i++) {
+    for (int i = 0; i < 1000 && !refusal_is_disk_full(node_of(c, host)); i++) {
         rig_call(c, cluster_leader(c), "propose", set);
     }
-    assert_true(disk_full_locally(node_of(c, host)));
+    assert_true(refusal_is_disk_full(node_of(c, host)));
 }
 
 /* Writes until the leader's disk is full and the followers have reported full disks. */
@@ -54,7 +54,7 @@ static void write_until_all_are_full(struct cluster *c)
         rig_call(c, leader, "propose", set);
         all_full = true;
         for (uint32_t host = 0; host < 3; host++) {
-            all_full &= disk_full_locally(node_of(c, host));
+            all_full &= refusal_is_disk_full(node_of(c, host));
         }
         assert_true(cluster_run(c, 10 * MS));
     }
@@ -143,7 +143,7 @@ static void briefly_full_disk_causes_no_transfer(void **ctx)
         write_until_full(c, leader);
         inject_disk_fault(c, leader, SIM_DISK_OK);
         assert_true(cluster_run(c, 400 * MS));
-        assert_false(disk_full_locally(node_of(c, leader)));
+        assert_false(refusal_is_disk_full(node_of(c, leader)));
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
     }
     assert_int_equal(cluster_leader(c), leader);

@@ -9,7 +9,7 @@
 
 #include <cmocka.h>
 
-#include "node/core/member_change.h"
+#include "node/membership/member_change.h"
 
 enum { NOW_MS = 1000, LATER_MS = 2000 };
 

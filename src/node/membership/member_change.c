@@ -1,4 +1,4 @@
-#include "node/core/member_change.h"
+#include "node/membership/member_change.h"
 
 #include <stdio.h>
 #include <string.h>

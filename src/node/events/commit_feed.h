@@ -7,8 +7,8 @@
  * entries, so they are recorded in the state:
  *
  *     00 'j'   [first, last], inclusive; absent unless the cluster has been recovered */
-#ifndef MK_NODE_APPLY_COMMIT_FEED_H
-#define MK_NODE_APPLY_COMMIT_FEED_H
+#ifndef MK_NODE_EVENTS_COMMIT_FEED_H
+#define MK_NODE_EVENTS_COMMIT_FEED_H
 
 #include "raft/raft.h"
 #include "script/script.h"

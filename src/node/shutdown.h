@@ -1,6 +1,6 @@
 /* Graceful shutdown. Private to src/node. */
-#ifndef MK_NODE_REQUESTS_SHUTDOWN_H
-#define MK_NODE_REQUESTS_SHUTDOWN_H
+#ifndef MK_NODE_SHUTDOWN_H
+#define MK_NODE_SHUTDOWN_H
 
 #include "node/node.h"
 #include "raft/raft.h"
@@ -24,9 +24,6 @@ struct node_shutdown_state {
     void *ctx;
 };
 
-/* Returns true if requests must be rejected because the node is draining, or is isolated during
- * shutdown. */
-bool shutdown_rejects_requests(struct node *n);
 /* Fails an overdue transfer, and requests a round while the node is stopping. */
 void shutdown_tick(struct node *n, uint64_t now_us);
 /* Advances the shutdown as far as possible, and calls its `done` function at the end. */

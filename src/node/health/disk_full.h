@@ -1,7 +1,7 @@
 /* Handling of a full disk; see store/README.md for detection. A data directory that is missing or
  * unwritable is handled in the same way. Private to src/node. */
-#ifndef MK_NODE_REQUESTS_DISK_FULL_H
-#define MK_NODE_REQUESTS_DISK_FULL_H
+#ifndef MK_NODE_HEALTH_DISK_FULL_H
+#define MK_NODE_HEALTH_DISK_FULL_H
 
 #include "raft/raft.h"
 
@@ -20,20 +20,8 @@ struct disk_full {
     bool logged_no_target;    /* The lack of a transfer target has been logged. */
 };
 
-/* Returns the error message for requests that are rejected while disk_full_locally() is true. */
-const char *disk_full_local_reason(const struct node *n);
-
-/* Returns an error message if this node or a quorum lacks space for new commands, otherwise
- * NULL. */
-const char *disk_full_reason(const struct node *n);
-
-/* Returns true if the local log cannot grow. Requests that depend on new entries must be rejected
- * so that clients try another node. */
-bool disk_full_locally(const struct node *n);
 /* Returns false if a follower must drop the message because its log cannot grow. */
 bool disk_full_allows_append(const struct node *n, const struct raft_append *append);
-/* Returns the last index that can be applied without more disk space. */
-raft_index disk_full_last_index(struct node *n);
 /* Records a peer's disk status. */
 void disk_full_on_peer_status(struct node *n, raft_id peer, bool full);
 void disk_full_tick(struct node *n, uint64_t now_us);

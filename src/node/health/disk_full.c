@@ -18,33 +18,15 @@ enum {
     TRANSFER_TIMEOUT_US = 10000000,
 };
 
-bool disk_full_locally(const struct node *n)
-{
-    return !store_accepts_entries(n->store);
-}
-
-const char *disk_full_local_reason(const struct node *n)
-{
-    return store_probe_error(n->store) != NULL
-               ? "this node's data directory is missing or unwritable; try another node"
-               : "this node's disk is full; try another node";
-}
-
 bool disk_full_allows_append(const struct node *n, const struct raft_append *append)
 {
-    if (append->count == 0 || !disk_full_locally(n)) {
+    if (append->count == 0 || !refusal_is_disk_full(n)) {
         return true;
     }
     /* A new leader's no-op may use the reserved space. Until it commits, a restarted node cannot
      * apply its log, and therefore cannot save the snapshot that would free the disk. */
     bool is_first_of_term = append->count == 1 && append->entries[0].term > append->prev.term;
     return is_first_of_term && store_probe_error(n->store) == NULL;
-}
-
-raft_index disk_full_last_index(struct node *n)
-{
-    raft_status(n->raft, &n->status);
-    return max_u64(n->status.durable_index, n->commit_index);
 }
 
 /* ---- Peer status ----------------------------------------------------------------------------- */
@@ -84,19 +66,6 @@ void disk_full_on_peer_status(struct node *n, raft_id peer, bool full)
     }
     link->full_until_us = full ? now_us + REPORT_TTL_US : 0;
     n->disk_full.quorum_full_until_us = node_is_leader(n) ? quorum_full_until_us(n) : 0;
-}
-
-const char *disk_full_reason(const struct node *n)
-{
-    if (disk_full_locally(n)) {
-        return disk_full_local_reason(n);
-    }
-    uint64_t until_us = n->disk_full.quorum_full_until_us;
-    if (until_us != 0 && node_now(n) < until_us && node_is_leader(n)) {
-        return "too many nodes have full disks or unwritable data directories; writes are "
-               "rejected until a majority can store them";
-    }
-    return NULL;
 }
 
 static void notify_peers(struct node *n, const char *method)
@@ -203,7 +172,7 @@ static void on_status_changed(struct node *n, uint64_t now_us)
 void disk_full_tick(struct node *n, uint64_t now_us)
 {
     struct disk_full *d = &n->disk_full;
-    if (d->full != disk_full_locally(n)) {
+    if (d->full != refusal_is_disk_full(n)) {
         on_status_changed(n, now_us);
     }
     if (!d->full) {
@@ -223,7 +192,7 @@ void disk_full_tick(struct node *n, uint64_t now_us)
 uint64_t disk_full_deadline(const struct node *n)
 {
     const struct disk_full *d = &n->disk_full;
-    if (d->full != disk_full_locally(n)) {
+    if (d->full != refusal_is_disk_full(n)) {
         return node_now(n);
     }
     if (!d->full) {

@@ -1,6 +1,6 @@
 /* Measures log writes and transfers leadership away from a stalled disk. Private to src/node. */
-#ifndef MK_NODE_REQUESTS_DISK_STALL_H
-#define MK_NODE_REQUESTS_DISK_STALL_H
+#ifndef MK_NODE_HEALTH_DISK_STALL_H
+#define MK_NODE_HEALTH_DISK_STALL_H
 
 #include <stdint.h>
 

@@ -15,19 +15,6 @@ enum { RETRANSFER_US = 5000000 };
 /* Minimum length of the hooks stage, so that the script host has time to extend the deadline. */
 enum { HOOKS_MIN_US = 1000000 };
 
-/* Returns true if this node has been removed, or if the cluster has other members but no voter is
- * connected. */
-static bool is_isolated(struct node *n)
-{
-    return n->is_removed || (members_current(n)->count > 1 && !transfer_has_successor(n, 0));
-}
-
-bool shutdown_rejects_requests(struct node *n)
-{
-    return n->shutdown.stage >= SHUTDOWN_DRAIN ||
-           (n->shutdown.stage == SHUTDOWN_HOOKS && is_isolated(n));
-}
-
 static bool is_stopping(const struct node *n)
 {
     return n->shutdown.stage != SHUTDOWN_NONE && n->shutdown.stage != SHUTDOWN_DONE;
@@ -124,7 +111,7 @@ static void advance_hooks(struct node *n)
     if (deadline_us != 0) {
         set_deadline(n, deadline_us);
     }
-    if (is_isolated(n)) { /* The hooks' requests cannot complete. */
+    if (refusal_is_isolated(n)) { /* The hooks' requests cannot complete. */
         proposals_fail_all(n);
         reads_fail_all(n);
     } else if (node_is_leader(n) && node_now(n) >= s->next_transfer_us) {
@@ -142,7 +129,7 @@ static bool advance_drain(struct node *n)
 {
     reads_fail_blocked(n);
     const bool has_requests = n->proposals.count > 0 || n->reads.count > 0;
-    if (has_requests && !is_isolated(n)) {
+    if (has_requests && !refusal_is_isolated(n)) {
         return false;
     }
     const bool needs_transfer = node_is_leader(n) || n->transfer.active;

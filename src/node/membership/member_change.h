@@ -1,6 +1,6 @@
 /* Pure functions that apply requested changes to a membership. Private to src/node. */
-#ifndef MK_NODE_CORE_MEMBER_CHANGE_H
-#define MK_NODE_CORE_MEMBER_CHANGE_H
+#ifndef MK_NODE_MEMBERSHIP_MEMBER_CHANGE_H
+#define MK_NODE_MEMBERSHIP_MEMBER_CHANGE_H
 
 #include "base/err.h"
 #include "raft/raft.h"
