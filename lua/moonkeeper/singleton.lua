@@ -383,10 +383,6 @@ function Singleton:keep(find_remains)
   return candidate.keep(self.current, find_remains)
 end
 
-function Singleton:can_take(node)
-  return rivals.can_take(self, node)
-end
-
 -- Lets the holder outlast failed checks; see singleton.health.
 function Singleton:excuse_checks(may_stay)
   self.may_stay = may_stay

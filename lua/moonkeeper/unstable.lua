@@ -39,7 +39,6 @@ local unstable = {
   job = {
     fields = job.fields,
     setting = job.setting,
-    find_cleanup_error = job.find_cleanup_error,
     find_conflict = job.find_conflict,
     load_handler = job.load_handler,
     lease_timing = job.lease_timing,
@@ -155,12 +154,6 @@ function unstable.task.set_urgent()
   core.set_urgent(core.current(), URGENT)
 end
 
---- Waits until the children of the current task have ended. Copies of bundled:template 0.6 call
---- this.
-function unstable.task.wait_children()
-  core.join_children()
-end
-
 -- ---- private methods, whose direct use `moonkeeper lint` would reject ---------------------------
 
 --- Raises an error if this node has lost the leadership that `lead` represents.
@@ -224,11 +217,6 @@ end
 --- Returns what this node knows about the singleton, such as its holder and the last local failure.
 function unstable.singleton.state(singleton)
   return singleton:state()
-end
-
---- Asks another node whether it could take the singleton.
-function unstable.singleton.can_take(singleton, node)
-  return singleton:can_take(node)
 end
 
 --- Declares whether the singleton has nothing to do, so that it needs no holder.

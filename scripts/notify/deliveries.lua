@@ -31,12 +31,9 @@ local function report_delay(delay_ms, reason)
   if delay_ms < WARNING_MS then
     return
   end
-  -- In a reason that release 0.6 has stored, a space and the output of the program follow the exit
-  -- code. That output can contain secrets.
-  local public_reason = reason:match "^(exit code %w+) " or reason
   mk.health.report(events.DELIVERY_PROBLEM, {
     severity = delay_ms < ERROR_MS and "warning" or "error",
-    cause = "notifications cannot be delivered: " .. public_reason,
+    cause = "notifications cannot be delivered: " .. reason,
     remedy = "Repair the receiver, or correct its url, headers or argv",
   })
 end

@@ -79,11 +79,7 @@ local function has_standby(group)
     if node == me then
       return
     end
-    local is_ready, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
-    -- Release 0.9 can tell only the result of its latest check.
-    if err and err.code == "not_found" then
-      is_ready = mk.unstable.singleton.can_take(group.singleton, node)
-    end
+    local is_ready = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
     is_found = is_found or is_ready == true
   end)
   return is_found

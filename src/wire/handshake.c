@@ -55,19 +55,19 @@ static void read_preamble(struct reader *r, uint32_t fields)
     }
 }
 
-enum err handshake_check_version(struct bytes frame, uint64_t *version, struct errmsg *errmsg)
+enum err handshake_check_version(struct bytes frame, struct errmsg *errmsg)
 {
     struct reader r = reader_of(frame);
     read_array(&r);
     struct bytes word = read_str(&r, sizeof magic - 1);
-    *version = read_u64(&r);
-    if (r.err != ERR_OK || !bytes_is(word, magic) || *version == HANDSHAKE_VERSION) {
+    const uint64_t version = read_u64(&r);
+    if (r.err != ERR_OK || !bytes_is(word, magic) || version == HANDSHAKE_VERSION) {
         return ERR_OK;
     }
     return err_format(errmsg, ERR_VERSION,
                       "release " MK_VERSION " does not support peer protocol %" PRIu64
                       "; upgrade the older nodes, one series at a time",
-                      *version);
+                      version);
 }
 
 static void read_self(struct reader *r, struct handshake *out)
@@ -120,8 +120,7 @@ enum err handshake_decode(struct bytes frame, struct handshake *out)
 
 void handshake_reply_encode(const struct handshake_reply *reply, struct buffer *out)
 {
-    write_preamble(out, REPLY_FIELDS,
-                   reply->older_version != 0 ? reply->older_version : HANDSHAKE_VERSION);
+    write_preamble(out, REPLY_FIELDS, HANDSHAKE_VERSION);
     write_text(out, err_name(reply->verdict));
     write_text(out, reply->message);
     write_self(out, &reply->self);

@@ -21,7 +21,7 @@
 #include "raft/raft.h"
 
 enum {
-    HANDSHAKE_VERSION = 4,                 /* Releases 0.2 to 0.4 use version 3. */
+    HANDSHAKE_VERSION = 4,
     HANDSHAKE_BYTES_MAX = 1024,            /* Frame size limit during the handshake. */
     HANDSHAKE_BOOTSTRAP_BYTES_MAX = 32768, /* Limit for the bootstrap frame. */
     HANDSHAKE_NAME_MAX = 63,
@@ -46,13 +46,11 @@ struct handshake_reply {
     enum err verdict; /* ERR_OK: accepted */
     char message[HANDSHAKE_MESSAGE_MAX + 1];
     struct handshake self; /* Identity of the responder. */
-    /* Encoding only: an earlier protocol version, so that its nodes can read a rejection, or 0. */
-    uint64_t older_version;
 };
 
-/* Checks the protocol version of a proof, hello or reply, and stores it in *version. Accepts any
- * other frame. Errors: VERSION, with a message that is meaningful on both nodes. */
-enum err handshake_check_version(struct bytes frame, uint64_t *version, struct errmsg *errmsg);
+/* Checks the protocol version of a proof, hello or reply. Accepts any other frame.
+ * Errors: VERSION, with a message that is meaningful on both nodes. */
+enum err handshake_check_version(struct bytes frame, struct errmsg *errmsg);
 
 void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct buffer *out);
 /* Errors: VERSION, TRUNCATED, INVALID, TOO_LARGE. */

@@ -640,9 +640,7 @@ end
 
 -- ---- private methods for the bundled scripts ----------------------------------------------------
 
--- Replaces all private options (see watch.State). Call it before the first wait() or next(). The
--- fields must keep their names, because copies of the etcd script of release 0.6.0 set them
--- directly.
+-- Replaces all private options (see watch.State). Call it before the first wait() or next().
 function Watch:set_options(opts)
   self.first_key = opts.first_key
   self.end_key = opts.end_key

@@ -19,9 +19,6 @@ local function ask(report, node, method)
   if err then
     reason = err.message
   end
-  if reason:find "^unknown method" then
-    reason = "that node or the contacted one runs an older release"
-  end
   table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, reason))
 end
 

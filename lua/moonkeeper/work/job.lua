@@ -93,7 +93,7 @@ end
 
 -- Returns an error message if the other settings of a cron job or a task kind do not permit its
 -- `cleanup`.
-function job.find_cleanup_error(settings)
+local function find_cleanup_error(settings)
   if not settings.cleanup then
     return nil
   end
@@ -107,7 +107,7 @@ end
 
 -- Returns an error message if the settings of a cron job or a task kind contradict each other.
 function job.find_conflict(settings)
-  return job.find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
+  return find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
 end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.

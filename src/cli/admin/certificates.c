@@ -5,7 +5,6 @@
 #include "auth/token.h"
 #include "net/rpc/client.h"
 #include "net/rpc/login.h"
-#include "net/tls/hosts.h"
 #include "os/posix_fs.h"
 #include "store/small_file.h"
 #include "wire/membership.h"
@@ -40,16 +39,8 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
     if (e != ERR_OK) {
         goto done;
     }
-    const size_t start = pem->size;
     if (!rpc_client_certificate(client, pem)) {
         e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", endpoint);
-        goto done;
-    }
-    if (!tls_hosts_are_constrained(bytes_of(pem->data + start, pem->size - start))) {
-        fprintf(stderr,
-                "warning: the certificate of %s lets its key pose as any site. Upgrade that node, "
-                "and export the certificates again\n",
-                view_text(member, "id", id, sizeof id));
     }
 done:
     rpc_client_close(client);

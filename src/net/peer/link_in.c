@@ -320,11 +320,9 @@ static void authenticate(struct link_in *i, struct bytes frame)
     }
 }
 
-/* An older peer can decode only replies in the older format. */
-static void reject_version(struct link_in *i, uint64_t version, const char *reason)
+static void reject_version(struct link_in *i, const char *reason)
 {
-    struct handshake_reply reply = {.verdict = ERR_VERSION,
-                                    .older_version = version < HANDSHAKE_VERSION ? version : 0};
+    struct handshake_reply reply = {.verdict = ERR_VERSION};
     memcpy(reply.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
     log_warning(i, "handshake rejected", ERR_VERSION, reason);
     send_reply(i, &reply);
@@ -336,11 +334,10 @@ static void handle_first_frame(struct link_in *i, struct bytes frame)
 {
     struct exit_proof proof;
     struct errmsg errmsg;
-    uint64_t version;
     if (i->stream.tls == NULL && exit_proof_decode(frame, &proof)) {
         handle_exit_proof(i, &proof);
-    } else if (handshake_check_version(frame, &version, &errmsg) != ERR_OK) {
-        reject_version(i, version, errmsg.text);
+    } else if (handshake_check_version(frame, &errmsg) != ERR_OK) {
+        reject_version(i, errmsg.text);
     } else if (i->stream.tls != NULL) {
         authenticate(i, frame);
     } else if (i->links->options.tls != NULL) {

@@ -584,9 +584,7 @@ static bool on_frame(void *ctx, struct slice frame)
 {
     struct link_out *o = ctx;
     struct errmsg errmsg;
-    uint64_t version;
-    if (o->state != LINK_UP &&
-        handshake_check_version(slice_bytes(frame), &version, &errmsg) != ERR_OK) {
+    if (o->state != LINK_UP && handshake_check_version(slice_bytes(frame), &errmsg) != ERR_OK) {
         retry_after_rejection(o, ERR_VERSION, errmsg.text);
         return false;
     }

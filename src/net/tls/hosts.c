@@ -6,8 +6,6 @@
 
 #include <arpa/inet.h>
 
-#include "net/tls/internal.h"
-
 static const char *skip_wildcard(const char *name)
 {
     return strncmp(name, "*.", 2) == 0 ? name + 2 : name;
@@ -85,15 +83,4 @@ void tls_hosts_format_constraints(const char *hosts, struct buffer *out)
             add_entry("excluded;DNS:.", host.text, out);
         }
     }
-}
-
-bool tls_hosts_are_constrained(struct bytes pem)
-{
-    BIO *text = BIO_new_mem_buf(pem.data, (int)pem.size);
-    X509 *certificate = PEM_read_bio_X509(text, NULL, NULL, NULL);
-    const bool found =
-        certificate != NULL && X509_get_ext_by_NID(certificate, NID_name_constraints, -1) >= 0;
-    X509_free(certificate);
-    BIO_free(text);
-    return found;
 }

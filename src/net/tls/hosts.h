@@ -20,7 +20,5 @@ void tls_hosts_format_alt_names(const char *hosts, struct buffer *out);
 /* Writes name constraints (RFC 5280 §4.2.1.10) that permit the DNS names, and leave IP addresses
  * unconstrained. out must be empty. */
 void tls_hosts_format_constraints(const char *hosts, struct buffer *out);
-/* Returns true if a PEM certificate has name constraints. */
-bool tls_hosts_are_constrained(struct bytes pem);
 
 #endif

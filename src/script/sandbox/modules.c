@@ -26,40 +26,9 @@ void modules_require(lua_State *L, const char *name)
     lua_call(L, 1, 1);
 }
 
-/* Returns the current name of a module that has moved, or NULL. */
-static const char *resolve_alias(const char *module)
-{
-    static const struct {
-        const char *former, *current;
-    } aliases[] = {
-#define ALIAS(former, current) {former, current},
-#include "script/sandbox/module_aliases.def"
-#undef ALIAS
-    };
-    for (size_t i = 0; i < sizeof aliases / sizeof aliases[0]; i++) {
-        if (strcmp(aliases[i].former, module) == 0) {
-            return aliases[i].current;
-        }
-    }
-    return NULL;
-}
-
-/* The upvalue is the current name. Both names yield the same instance of the module. */
-static int load_alias(lua_State *L)
-{
-    modules_require(L, lua_tostring(L, lua_upvalueindex(1)));
-    return 1;
-}
-
 static int search_embedded(lua_State *L)
 {
     const char *module = luaL_checkstring(L, 1);
-    const char *current_name = resolve_alias(module);
-    if (current_name != NULL) {
-        lua_pushstring(L, current_name);
-        lua_pushcclosure(L, load_alias, 1);
-        return 1;
-    }
     static const char *const patterns[] = {"%s.lua", "%s/init.lua"};
     const char *path = luaL_gsub(L, module, ".", "/");
     for (size_t i = 0; i < sizeof patterns / sizeof patterns[0]; i++) {

@@ -384,7 +384,7 @@ class PeerAuthentication(unittest.TestCase):
             3,
         ]
         (reply,) = old.dial(n1, [preamble + NO_IDENTITY])
-        self.assertEqual(reply[:3], preamble + ["version"])  # It can decode only its own version.
+        self.assertEqual(reply[:3], ["moonkeeper", 4, "version"])
         self.assertIn("peer protocol 3", reply[3])
 
         with socket.create_server(("127.0.0.1", n2.peer)) as listener:

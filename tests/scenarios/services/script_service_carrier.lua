@@ -12,7 +12,7 @@ local ALL = { 1, 2, 3 }
 local LONG = { timeout_ms = 300000 }
 
 -- Returns hosts on which n1 runs the service.
-local function start(changes, script)
+local function start(changes)
   local entry = {
     name = "db",
     addresses = {
@@ -25,7 +25,7 @@ local function start(changes, script)
   for name, value in pairs(changes or {}) do
     entry[name] = value
   end
-  local app = { name = "service", script = script or "bundled:service", lua_path = "scripts/?.lua" }
+  local app = { name = "service", script = "bundled:service" }
   local hosts = Hosts.new { scripts = { app }, config = { services = { entry } } }
   local c, net = hosts.c, hosts.net
   c:start()
@@ -113,18 +113,6 @@ t.it("a node without the app is no standby [slow]", function()
   c:run_for(5000)
   t.eq(hosts.log, {})
 end)
-
-t.it(
-  "a node that lacks the inquiry, as in release 0.9, is a standby if it is healthy [slow]",
-  function()
-    local hosts <close>, c, net = start(nil, "tests/scenarios/scripts/old_service/main.lua")
-    set_carriers(net, ALL, false)
-    c:run_for(5000)
-    t.eq(hosts.log, {})
-    set_carriers(net, { 3 }, true)
-    hosts:wait_running(3, PARTS, 6000)
-  end
-)
 
 t.it("a service stays while its only link flaps faster than the checks [slow]", function()
   local hosts <close>, c = start { interval_ms = 200 }

@@ -100,13 +100,12 @@ static void version_mismatch_is_reported_regardless_of_payload(void **state)
 static void version_check_ignores_other_frames(void **state)
 {
     (void)state;
-    uint64_t version;
     struct buffer b = {0};
     write_array(&b, 2);
     write_text(&b, "other");
     write_u64(&b, HANDSHAKE_VERSION - 1);
-    assert_int_equal(handshake_check_version(buffer_bytes(&b), &version, NULL), ERR_OK);
-    assert_int_equal(handshake_check_version(bytes_of_string("GET /"), &version, NULL), ERR_OK);
+    assert_int_equal(handshake_check_version(buffer_bytes(&b), NULL), ERR_OK);
+    assert_int_equal(handshake_check_version(bytes_of_string("GET /"), NULL), ERR_OK);
     buffer_close(&b);
 }
 
