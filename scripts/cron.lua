@@ -250,8 +250,6 @@ mk.unstable.queue.set_hooks(queue, {
   examine = function(kind)
     return monitor.examine(kind, configured[kind.name])
   end,
-  -- The keys under PREFIX/ with the names in old_keys are reported as left over from release 0.4.
-  old_keys = { "jobs", "runs", "requests" },
 })
 apply(settings)
 mk.unstable.config.on_list_change("jobs", "name", apply, {

@@ -20,8 +20,6 @@ local SHARED_WITH_QUEUE = {
   "failed_history_bytes",
   "output_bytes",
 }
-local NOT_MOVED =
-  { removed = "delete it, because running tasks are no longer moved to balance load" }
 
 local kind_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
@@ -31,8 +29,6 @@ local kind_fields = mk.unstable.job.fields {
   leader = setting("leader", nil),
   stall_tolerance_ms = setting("stall_tolerance_ms", nil),
   lease_ms = setting("lease_ms", nil),
-  label = { removed = 'use labels = { "LABEL" }, and moonkeeper labels add NODE LABEL' },
-  movable = NOT_MOVED,
 }
 for _, name in ipairs {
   "cleanup",
@@ -73,7 +69,6 @@ local schema = {
       type = "table",
       fields = {
         slots = { type = "integer", min = 0 },
-        labels = { removed = "use moonkeeper labels add NODE LABEL" },
       },
     },
   },
@@ -88,8 +83,6 @@ local schema = {
   stall_tolerance_ms = setting "stall_tolerance_ms",
   lease_ms = setting "lease_ms",
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
-  lock_ms = { removed = "set lease_ms to 70% of its value" },
-  rebalance_ms = NOT_MOVED,
 }
 for _, name in ipairs(SHARED_WITH_QUEUE) do
   schema[name] = schema[name] or setting(name) -- `history` has its own rule above.
@@ -187,8 +180,6 @@ local function apply(new)
   definitions = wanted
 end
 
--- The keys under PREFIX/ with the names in old_keys are reported as left over from release 0.4.
-mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
 mk.unstable.config.on_list_change("kinds", nil, apply, {
   updates = true,

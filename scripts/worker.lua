@@ -8,7 +8,6 @@ local probe = require "service.probe"
 
 local KILL_MS = 1000 -- time for a killed process to exit
 local TAIL_BYTES = 2048 -- output of a failure that survives a restart of the node
-local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
 -- The lease must outlast an election. mk.singleton would refuse a shorter one too, but its message
 -- would name its own options instead of this setting.
@@ -23,7 +22,6 @@ end
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "worker" },
-  avoid_ms = { removed = "a node on which a worker has failed comes last for ten minutes" },
   workers = {
     type = "table",
     required = true,
@@ -45,16 +43,6 @@ local settings = mk.config.declare({
         cleanup = mk.unstable.job.setting "cleanup",
         cleanup_timeout_ms = mk.unstable.job.setting "cleanup_timeout_ms",
         missing_secret = mk.unstable.job.setting "missing_secret",
-        sticky = {
-          removed = "every worker is now sticky; to follow the leader, use bundled:leader",
-        },
-        fails_trial = {
-          removed = "a worker that a new version breaks now always fails the trial",
-        },
-        give_up_after = MOVES_AT_ONCE,
-        restart_ms = MOVES_AT_ONCE,
-        restart_max_ms = MOVES_AT_ONCE,
-        well_after_ms = MOVES_AT_ONCE,
       },
     },
   },

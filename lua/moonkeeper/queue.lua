@@ -50,8 +50,6 @@ local OPTIONS = with_settings({
 -- loop below adds the hooks that change how runs are reported, with the functions of reporting.lua
 -- as their defaults.
 local HOOKS = {
-  -- names under QUEUE/ whose keys are reported as left over from release 0.4
-  old_keys = { type = "table" },
   -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have
   -- a result.
   patience_ms = { type = "function" },

@@ -9,7 +9,6 @@
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.api.health"
-local kv = require "moonkeeper.api.kv"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local Placement = require "moonkeeper.queue.placement"
@@ -47,7 +46,6 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 ---@field problems table<string, table> By kind, the problems from its last examination.
 ---@field stranded table<string, integer> By kind, the number of stranded runs.
 ---@field waits_for table<string, string> By kind, the removed kind that its ready run waits for.
----@field old_keys table? Problem about keys of release 0.4.
 ---@field dependents { reasons: string[], until_ms: integer }? Cached result of list_dependents().
 local Monitor = {}
 Monitor.__index = Monitor
@@ -191,21 +189,6 @@ local function check_published(queue, name)
   }
 end
 
--- Returns a problem if keys are left in which early releases stored jobs. Release 0.4 moved them
--- into the queue, but its backups can contain some that it had not moved yet.
-local function check_old_keys(queue)
-  for _, name in ipairs(queue.hooks.old_keys or {}) do
-    local prefix = ("%s/%s/"):format(queue.name, name)
-    local items = kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
-    if items and items[1] then
-      return {
-        cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
-        remedy = "Repeat what they request with moonkeeper cron or moonkeeper tasks, and delete them",
-      }
-    end
-  end
-end
-
 -- Returns the time that the ready or running work of a kind has left until `overdue_ms`. Ready runs
 -- count from the start of the longest wait. Running ones count from the time at which the kind
 -- became busy or last succeeded. The end of a pause restarts both counts.
@@ -291,7 +274,7 @@ local function request_eviction(queue, quota)
 end
 
 -- Updates `problems` for the kinds in `changed`. Once per INTERVAL_MS, it does so for all kinds,
--- and also looks for old keys and requests an eviction.
+-- and also requests an eviction.
 ---@param self queue.Monitor
 local function examine_changed(self, quota)
   local queue = self.queue
@@ -303,7 +286,6 @@ local function examine_changed(self, quota)
     for name in pairs(queue.kinds.records) do
       changed[name] = true
     end
-    self.old_keys = check_old_keys(queue)
     request_eviction(queue, quota)
   end
   for name in pairs(changed) do
@@ -345,7 +327,6 @@ local function collect_problems(self)
       all[key] = problem
     end
   end
-  all["(keys)"] = self.old_keys
   if core.now_ms() - queue.executor.starved_ms < STARVED_REPORT_MS then
     all[queue.name .. "/(processes)"] = describe_starvation(queue.executor)
   else

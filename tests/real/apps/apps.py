@@ -164,9 +164,9 @@ class Apps(unittest.TestCase):
         secret = self.write("secret", "sesame")
         for setting, path, code, message in (
             ("", secret, 0, "^$"),
-            ("sticky = true", secret, 1, "sticky has been removed"),
+            ("sticky = true", secret, 1, "unknown key .*sticky"),
             ("", secret + ".missing", 0, "not checked"),
-            ("sticky = true", secret + ".missing", 1, "sticky has been removed"),
+            ("sticky = true", secret + ".missing", 1, "unknown key .*sticky"),
         ):
             config = self.write(
                 "worker.lua",

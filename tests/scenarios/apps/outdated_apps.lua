@@ -134,12 +134,12 @@ t.describe("a bundled script from release 0.4 [slow]", function()
   } do
     t.it("waits if it has a removed setting, " .. name, function()
       local c <close>, node = start(worker { sticky = true, env = env })
-      local cause = "workers%[1%].sticky has been removed.*bundled:leader"
+      local cause = "unknown key 'workers%[1%].sticky'"
       expect_waiting(node, cause, "moonkeeper apps deploy app bundled:worker %-%-config FILE")
       local failing = worker { restart_ms = 1, env = env }
       t.match(
         select(2, c:deploy("app", "bundled:worker", { config = failing.config })).message,
-        "restart_ms has been removed"
+        "unknown key 'workers%[1%].restart_ms'"
       )
       c:run_for(1000)
       expect_waiting(node, cause)

@@ -254,11 +254,11 @@ t.it("only the schema errors that depend on a secret are withheld [slow]", funct
   c:start()
   c:wait_leader()
   write_secret(c, 1)
-  local kind = { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "many" }
+  local kind = { argv = { "a", { from_file = "/secret" } }, retrys = 1, retries = "many" }
   kind.timeout_ms = { from_file = "/pin", type = "number" }
   t.ok(c:node(1):write_file("/pin", "-4711"))
   local _, err = c:deploy("tasks", "bundled:tasks", { config = { kinds = { a = kind } } })
-  t.match(err.message, "kinds.a.movable has been removed; delete it")
+  t.match(err.message, "unknown key 'kinds.a.retrys'; did you mean 'retries'")
   t.match(err.message, "kinds.a.retries must be an integer, got string; error text withheld")
   t.ok(not err.message:find "4711", err.message)
 

@@ -435,20 +435,6 @@ t.describe("a worker", function()
   end, OPTIONS)
 end)
 
-for script, key in pairs { tasks = "tasks/task/1", cron = "cron/requests/a/1" } do
-  t.it(script .. " reports a key that release 0.4 would have imported, and keeps it", function()
-    local c <close> = start(script, script == "cron" and { jobs = {} } or {}, {})
-    local subject = script .. "/(keys)"
-    t.ok(c:propose("kv", "set", { key = key, value = { argv = { "a" } } }))
-    c:run_for(60000)
-    t.eq(wait_problem(c, 1, subject, "have no effect").severity, "error")
-    t.ok(t.ok(c:query("kv", "get", { key = key })).value)
-    t.ok(c:propose("kv", "delete", { key = key }))
-    c:run_for(60000)
-    wait_resolved(c, 1, subject)
-  end, OPTIONS)
-end
-
 t.describe("a task", function()
   local config = { kinds = { a = { argv = { "a" } } } }
 

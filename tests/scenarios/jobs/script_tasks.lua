@@ -290,26 +290,11 @@ t.describe("invalid settings", function()
       t.ok(leader:alive())
       return errors[1].message
     end
-    t.match(
-      error_of { kinds = { a = { argv = { "x" }, label = "gpu" } } },
-      "a.label has been .* use labels"
-    )
-    t.match(
-      error_of { nodes = { n1 = { labels = { "gpu" } } } },
-      "n1.labels has been .* labels add NODE"
-    )
-    t.match(error_of { lock_ms = 2000 }, "lock_ms has been removed; set lease_ms")
     t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
     t.match(
       error_of { kinds = { a = { handler = "nothing.there" } } },
       "config: kinds.a.handler: cannot load handler nothing.there"
     )
-    t.match(error_of { rebalance_ms = 1000 }, "config: rebalance_ms has been removed; delete it")
-    t.match(
-      error_of { kinds = { a = { argv = { "x" }, movable = false } } },
-      "a.movable has been removed"
-    )
-    t.eq(error_of({ rebalance = 1 }):find "rebalance_ms", nil, "a removed setting is not suggested")
     t.match(error_of { slot = 3 }, "unknown key 'slot'; did you mean 'slots'")
   end, { modes = { "sim" } })
 end)
