@@ -133,7 +133,7 @@ function problems.awaits_boot(problem, status)
   end
   for _, peer in ipairs(status.peers) do
     if peer.id == problem.subject then
-      return peer.was_heard == false -- Release 0.10 lacks the field.
+      return not peer.was_heard
     end
   end
   return false

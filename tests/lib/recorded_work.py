@@ -14,8 +14,7 @@ from retrying_client import RetryingClient
 DIRECTORY = "/srv/work"
 # The test keeps a program running by locking its gate.
 PROGRAM = """cd "$(dirname "$0")"
-slot=${CRON_RUN_ID:-$CRON_SLOT} # Release 0.10 has the suffix of a manual run in CRON_SLOT.
-slot=${slot#*/}
+slot=${CRON_RUN_ID#*/}
 attempt="$1 ${slot:-${TASK_ID:-$MOONKEEPER_FENCE}} ${CRON_ATTEMPT:-${TASK_ATTEMPT:-$$}} $(uname -n)"
 exec 9>>"$1$TASK_ID.lock"
 if flock --nonblock 9; then echo "start $attempt"; else echo "overlap $attempt"; fi >>work.log

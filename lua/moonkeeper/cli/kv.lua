@@ -106,11 +106,7 @@ local function set(args, flags)
   local changed = cli.output ~= "json"
     or change.ttl_ms ~= nil
     or not is_already_set(change.key, change.value)
-  local result, err = cli.request_machine("propose", "kv", "set", change, options)
-  if err and err.message:find "^unknown argument 'ttl_ms'" then -- from a node of release 0.10
-    err.message = "cannot use --ttl until all nodes are upgraded to release 0.11"
-  end
-  result = cli.decode(cli.check(result, err))
+  local result = cli.decode(cli.check(cli.request_machine("propose", "kv", "set", change, options)))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
 end

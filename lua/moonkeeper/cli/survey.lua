@@ -89,8 +89,7 @@ end
 
 --- Returns true if a node has yet to start the deployed apps.
 function survey.is_starting(status)
-  -- The nodes of release 0.10 report only the problem.
-  return status.is_starting_apps or has_problem(status, { catching_up = true })
+  return status.is_starting_apps
 end
 
 local function find_leader(statuses)

@@ -102,7 +102,7 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
 
 /* Two releases can have the same handshake and cluster version, so only their status tells them
  * apart. An older peer stays connected: it applies the log correctly, and the quorum may need it. */
-#define PREVIOUS_SERIES "0.10"
+#define PREVIOUS_SERIES "0.11"
 
 enum { RELEASE_TIMEOUT_US = 60000000 };
 

@@ -4,14 +4,12 @@
  * appended locally or forwarded to the leader. It completes when its entry is applied on this node.
  * Sent commands are retransmitted after a leader change or reconnection, and sessions ensure that
  * they take effect only once. */
-#include <fnmatch.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
-#include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/fence.h"
 
@@ -445,13 +443,6 @@ static void reply_record_expired(struct node *n, struct pending *x)
                 "the command's outcome is unknown because its deduplication record has expired"});
 }
 
-/* Returns true if version 4 of kv has rejected a write for its TTL. That source cannot change, and
- * its message does not mention the upgrade. */
-static bool needs_newer_kv(const char *message)
-{
-    return fnmatch("unknown argument 'ttl_ms'; expected: * value *lease fence *", message, 0) == 0;
-}
-
 /* Replies with the outcome of a new or duplicate command. */
 static void reply_applied(struct node *n, struct pending *x, enum session_verdict verdict,
                           const struct outcome *outcome)
@@ -470,10 +461,6 @@ static void reply_applied(struct node *n, struct pending *x, enum session_verdic
     if (outcome->message.size > 0) { /* Formatting would add 3% to the cost of a write. */
         snprintf(message, sizeof message, "%.*s", (int)outcome->message.size,
                  (const char *)outcome->message.data);
-        if (needs_newer_kv(message)) {
-            text_copy(message, sizeof message,
-                      "cannot use ttl_ms until all nodes are upgraded to release 0.11");
-        }
     }
     pending_reply(n, x,
                   &(struct node_reply){.err = outcome->err,

@@ -102,10 +102,8 @@ KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 class MixedCluster:
     """Three nodes that start with a release."""
 
-    RELEASE = NEWEST
-
     def setUp(self):
-        self.released = released_binary(self.RELEASE)
+        self.released = released_binary(NEWEST)
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts, SETTINGS)
@@ -546,32 +544,6 @@ class KvRules(MixedCluster, unittest.TestCase):
         # The new version may be cheaper, but must accept every transaction that the old one did.
         self.assertGreaterEqual(self.find_excessive_count(), excessive)
         self.check_agreement(self.find_excessive_count())
-
-
-@slow
-@suite("long")
-class KvRulesOfRelease010(KvRules):
-    """The previous series differs from the newest release: its keys cannot expire."""
-
-    RELEASE = "0.10.0"
-
-    def test_keys_can_expire_only_after_the_upgrade(self):
-        self.token = self.cli("users", "add", "ann", "--write", "a/").strip()
-        for host in self.pair:
-            self.install(host, BINARY)
-        self.lead(self.n1)
-        expiring = {"key": "a/ban", "value": 1, "ttl_ms": 100}
-        for command, args in ("set", expiring), ("txn", {"ops": [{"op": "set", **expiring}]}):
-            self.assertIn("until all nodes are upgraded", self.propose(self.n1, command, args))
-        refusal = self.run_cli("kv", "set", "a/ban", "1", "--ttl", "1s", on=self.n3).stderr
-        self.assertIn("until all nodes are upgraded", refusal)
-
-        self.install(self.n3, BINARY)
-        wait_until(lambda: self.kv_version() >= 5, TIMEOUT, "the upgrade of kv")
-        self.assertIsNone(self.propose(self.n1, "set", expiring))
-        wait_until(
-            lambda: self.run_cli("kv", "get", "a/ban").returncode == 1, TIMEOUT, "the expiry"
-        )
 
 
 if __name__ == "__main__":

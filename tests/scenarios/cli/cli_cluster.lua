@@ -229,7 +229,10 @@ cluster c: 3 of 3 nodes reachable, quorum is 2
     local apps = { { app = "a", kind = "deployed", hash = "h", version = 1, singletons = {} } }
     local cli = fake_cli.new {
       status = status("n1", { apps = apps }),
-      ["status n2"] = status("n2", { problems = { problem("catching_up", "critical") } }),
+      ["status n2"] = status(
+        "n2",
+        { is_starting_apps = true, problems = { problem("catching_up", "critical") } }
+      ),
       ["status n3"] = status("n3", { apps = apps }),
     }
     cli:run "status"

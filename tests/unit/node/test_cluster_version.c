@@ -197,7 +197,8 @@ static void member_before_the_previous_series_is_reported_until_it_is_upgraded(v
     struct cluster *c = rig_start_with(&o);
     restart_with_version(c, 0, NEXT);
     assert_true(is_reported_as_outdated(c, "0.9.12"));
-    assert_false(is_reported_as_outdated(c, "0.10.0"));
+    assert_true(is_reported_as_outdated(c, "0.10.12"));
+    assert_false(is_reported_as_outdated(c, "0.11.0"));
     assert_false(is_reported_as_outdated(c, "1.0.0"));
     rig_end(c);
 }
