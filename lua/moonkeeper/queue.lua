@@ -88,7 +88,6 @@ local SUBMIT_OPTIONS = {
   exclusive = "boolean",
   retries = "number",
   run_timeout_ms = "number",
-  timeout_ms = "number", -- the former name of run_timeout_ms
   fence = true,
 }
 
@@ -309,10 +308,7 @@ function Queue:submit(kind, args, opts)
   if request.exclusive == nil then
     request.exclusive = Attempt.is_in_exclusive_job()
   end
-  local conflict = Store.rename_options(request)
-  if conflict then
-    core.usage_error(conflict)
-  end
+  Store.rename_options(request)
   local reply, err = propose_submission(self, kind, request, fence_option)
   if not reply then
     return nil, err

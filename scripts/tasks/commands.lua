@@ -11,7 +11,6 @@ local COMMAND_BYTES_MAX = 60 -- width of the column COMMAND
 local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
 local QUEUE = { "queue", "NAME", "name of the queue (default: tasks)" }
-local PREFIX = { "prefix", "NAME", "former name of --queue" }
 local KIND = { "kind", "KIND", "only tasks of this kind" }
 local STATE = { "state", "STATE", "only tasks in this state" }
 
@@ -240,7 +239,7 @@ end
 -- Returns a hint that names the other task queues, or nil if there are none or the user has
 -- selected a queue. A user without the permission `observe` sees none.
 local function suggest_queues(queue, flags)
-  if flags.queue or flags.prefix then
+  if flags.queue then
     return nil
   end
   local others = {}
@@ -368,7 +367,6 @@ return {
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
       QUEUE,
-      PREFIX,
     },
   },
   {
@@ -376,7 +374,7 @@ return {
     run = list_tasks,
     summary = "list tasks",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
-    flags = { KIND, STATE, QUEUE, PREFIX, cli.READ_FLAG },
+    flags = { KIND, STATE, QUEUE, cli.READ_FLAG },
   },
   {
     name = "show",
@@ -385,7 +383,7 @@ return {
     run = show,
     summary = "show the details of a task",
     about = "Show the state, attempts, output and result of a task.",
-    flags = { QUEUE, PREFIX },
+    flags = { QUEUE },
   },
   {
     name = "logs",
@@ -394,7 +392,7 @@ return {
     run = show_logs,
     summary = "print the output of a task",
     about = "Print the output of a task's program, which is read from the node that ran it.",
-    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, QUEUE, PREFIX },
+    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, QUEUE },
   },
   {
     name = "wait",
@@ -403,7 +401,7 @@ return {
     run = wait,
     summary = "wait for a task to finish",
     about = "Wait until a task has finished, at most for an explicit --timeout. Fail unless it succeeds.",
-    flags = { QUEUE, PREFIX },
+    flags = { QUEUE },
   },
   {
     name = "cancel",
@@ -413,7 +411,7 @@ return {
     summary = "cancel queued or running tasks",
     about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
       .. "the task ID has succeeded or failed.",
-    flags = { KIND, STATE, QUEUE, PREFIX },
+    flags = { KIND, STATE, QUEUE },
   },
   {
     name = "retry",
@@ -424,7 +422,7 @@ return {
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
       .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
       .. "canceled.",
-    flags = { KIND, STATE, QUEUE, PREFIX },
+    flags = { KIND, STATE, QUEUE },
   },
   {
     name = "purge",
@@ -433,7 +431,7 @@ return {
     run = make_task_command { command = "purge", done = "deleted", default_state = "failed" },
     summary = "delete tasks that are not running",
     about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
-    flags = { KIND, STATE, QUEUE, PREFIX },
+    flags = { KIND, STATE, QUEUE },
   },
   {
     name = "pause",
@@ -442,7 +440,7 @@ return {
     run = make_kind_command { command = "pause", done = "paused", unchanged = "already paused" },
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
-    flags = { QUEUE, PREFIX },
+    flags = { QUEUE },
   },
   {
     name = "resume",
@@ -451,6 +449,6 @@ return {
     run = make_kind_command { command = "resume", done = "resumed", unchanged = "not paused" },
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
-    flags = { QUEUE, PREFIX },
+    flags = { QUEUE },
   },
 }

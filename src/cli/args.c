@@ -339,8 +339,7 @@ int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage
     for (size_t i = 0; i < usage->actions_count; i++) {
         const struct cli_action *action = &usage->actions[i];
         names[i] = action->name;
-        const char *alias = action->alias != NULL ? action->alias : action->name;
-        if (word != NULL && (strcmp(word, action->name) == 0 || strcmp(word, alias) == 0)) {
+        if (word != NULL && strcmp(word, action->name) == 0) {
             cli->subcommand = action->full;
             return (int)i;
         }

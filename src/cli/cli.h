@@ -53,7 +53,6 @@ enum { CLI_ACTIONS_MAX = 24 };
 /* A second-level subcommand, such as "set" in "kv set". */
 struct cli_action {
     const char *name;
-    const char *alias;     /* another name that the help does not list, or NULL */
     const char *full;      /* "kv set", for messages */
     const char *arguments; /* "KEY VALUE" */
     const char *summary;

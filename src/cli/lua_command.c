@@ -229,7 +229,6 @@ static int run_action(lua_State *L, int argc, char **argv)
     for (size_t i = 0; i < count; i++) {
         lua_rawgeti(L, -1, (lua_Integer)i + 1);
         actions[i] = (struct cli_action){.name = string_field(L, -1, "name"),
-                                         .alias = string_field(L, -1, "alias"),
                                          .full = string_field(L, -1, "full"),
                                          .arguments = string_field(L, -1, "arguments"),
                                          .summary = string_field(L, -1, "summary")};

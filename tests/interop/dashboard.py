@@ -341,7 +341,7 @@ class Dashboard(unittest.TestCase):
         self.visit("work")
         self.activate("main a", "tasks-media")
         self.expect("Tasks", "resize .* scan")
-        self.cli("tasks", "pause", "scan", "--prefix", "tasks-media")
+        self.cli("tasks", "pause", "scan", "--queue", "tasks-media")
         client = rpc(self.node, self.token)
         self.addCleanup(client.close)
         ids = []

@@ -475,7 +475,6 @@ return {
   },
   {
     name = "set",
-    alias = "put",
     arguments = "KEY VALUE",
     min = 2,
     run = set,
@@ -496,7 +495,6 @@ return {
   },
   {
     name = "delete",
-    alias = "del",
     arguments = "KEY",
     min = 1,
     run = delete,

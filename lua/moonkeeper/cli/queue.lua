@@ -34,9 +34,6 @@ Queue.__index = Queue
 
 --- Returns the queue that the flags of a subcommand select. `script` is "cron" or "tasks".
 function Queue.open(script, flags)
-  if flags.queue and flags.prefix and flags.queue ~= flags.prefix then
-    cli.usage_error "--queue and --prefix, or their variables, name different queues; use only --queue"
-  end
   return setmetatable({
     script = script,
     name = flags.queue or flags.prefix or script,

@@ -940,7 +940,6 @@ function Queue:retry(id, opts) end
 
 ---@class mk.SubmitOptions
 ---@field run_timeout_ms integer? Time limit of each attempt. Default: the `timeout_ms` of the kind.
----@field timeout_ms integer? Former name of `run_timeout_ms`. It does not limit the call.
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
 ---@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task.

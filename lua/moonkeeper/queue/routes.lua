@@ -105,10 +105,7 @@ local function submit(queue, options, request, wait_ms)
       )
     end
   end
-  local conflict = Store.rename_options(task)
-  if conflict then
-    return reject("cannot submit the task: %s", conflict)
-  end
+  Store.rename_options(task)
   if wait_ms > 0 then
     task.keep = true -- Other tasks must not displace the result from the history before it is read.
   end

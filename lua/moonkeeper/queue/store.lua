@@ -164,14 +164,9 @@ function Store:run()
   end)
 end
 
---- Gives the options of a submission the names that the state machine uses. Returns an error
---- message if they conflict.
+--- Gives the options of a submission the names that the state machine uses.
 function Store.rename_options(submission)
-  if submission.timeout_ms == nil then
-    submission.timeout_ms = submission.run_timeout_ms
-  elseif submission.run_timeout_ms ~= nil then
-    return "timeout_ms is the former name of run_timeout_ms; remove timeout_ms"
-  end
+  submission.timeout_ms = submission.run_timeout_ms
   submission.run_timeout_ms = nil
   submission.key = submission.idempotency_key
   submission.idempotency_key = nil

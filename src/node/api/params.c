@@ -111,7 +111,7 @@ static void parse_option(struct params *p, struct options *o, struct bytes key)
         o->fenced = true;
     } else if (bytes_is(key, "fence_key")) {
         o->fence_key = read_str_or_bin(&p->r, SIZE_MAX);
-    } else if (bytes_is(key, "idempotency_key") || bytes_is(key, "id")) {
+    } else if (bytes_is(key, "idempotency_key")) {
         parse_key(o, read_raw(&p->r));
     } else if (bytes_is(key, "read")) {
         o->level = params_level(o, read_str_or_bin(&p->r, COMMAND_NAME_MAX));

@@ -6,9 +6,8 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-/* "id" is an older name of idempotency_key, which clients may still send. */
 static const struct option_names propose_options = {
-    {"timeout_ms", "forward", "batchable", "fence", "fence_key", "idempotency_key", "id"},
+    {"timeout_ms", "forward", "batchable", "fence", "fence_key", "idempotency_key"},
     "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and "
     "idempotency_key"};
 static const struct option_names query_options = {

@@ -244,7 +244,7 @@ class Aging:
             ]
 
         for queue in QUEUES:  # This is the remedy that `status` gives.
-            self.command("tasks", "purge", "--prefix", queue, "--state", "failed")
+            self.command("tasks", "purge", "--queue", queue, "--state", "failed")
         try:
             wait_until(lambda: not list_problems(), TIMEOUT, "a clear status")
         except AssertionError:

@@ -358,14 +358,14 @@ t.describe("tasks", function()
     }))
     cli:run(
       "tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive",
-      "tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a",
+      "tasks submit --queue=tasks2 --labels=gpu --output=json -- echo a",
       "tasks submit echo a",
       "tasks submit mial",
       "tasks submit resiz"
     )
     for _, flags in ipairs {
       "--labels=ssd,large",
-      "--prefix=none",
+      "--queue=none",
       "--retries=x",
       "--retries=1000000000",
       "--run-timeout=x",
@@ -384,7 +384,7 @@ $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive
 > propose mk.jobs submit {args={1} exclusive=true kind=mail queue=tasks retries=2 timeout_ms=5000} {id=ID
     timeout_ms=5000}
 2a
-$ tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a
+$ tasks submit --queue=tasks2 --labels=gpu --output=json -- echo a
 > propose mk.jobs submit {argv={echo a} labels={gpu} queue=tasks2} {id=ID timeout_ms=5000}
 print: {changed=true id=2a state=queued}
 $ tasks submit echo a
@@ -401,7 +401,7 @@ exit 1
 $ tasks submit mail --labels=ssd,large
 error (not_found): no node has the label "large"; available: gpu, ssd
 exit 1
-$ tasks submit mail --prefix=none
+$ tasks submit mail --queue=none
 > propose mk.jobs submit {kind=mail queue=none} {id=ID timeout_ms=5000}
 error (not_found): no app has defined the queue "none"
   hint: Run moonkeeper apps deploy tasks bundled:tasks --config FILE. For a local test, run moonkeeper dev -c

@@ -717,21 +717,17 @@ it(
   end
 )
 
-it("run_timeout_ms and its former name limit the run", function()
+it("run_timeout_ms limits the run", function()
   local c <close> = start({ kinds = { a = {} } }, 1)
-  for _, option in ipairs { "run_timeout_ms", "timeout_ms" } do
-    local id =
-      t.ok(c:node(1):eval(('(mk.queue("tasks"):submit("a", 1, { %s = 100 }))'):format(option)))
-    t.eq(tasks.wait(c, id, "failed").outcome, "timeout")
-    local body = mk.json.encode { kind = "a", [option] = 100 }
-    local response = t.ok(c:node(1):http("POST", "/queues/tasks?wait_ms=5000", body))
-    t.eq(mk.json.decode(response.body).outcome, "timeout")
-  end
-  local both = '{"kind": "a", "run_timeout_ms": 1, "timeout_ms": 2}'
-  t.eq(c:node(1):http("POST", "/queues/tasks", both).status, 400)
+  local id = t.ok(c:node(1):eval '(mk.queue("tasks"):submit("a", 1, { run_timeout_ms = 100 }))')
+  t.eq(tasks.wait(c, id, "failed").outcome, "timeout")
+  local body = '{"kind": "a", "run_timeout_ms": 100}'
+  local response = t.ok(c:node(1):http("POST", "/queues/tasks?wait_ms=5000", body))
+  t.eq(mk.json.decode(response.body).outcome, "timeout")
+  local misnamed = '{"kind": "a", "timeout_ms": 2}'
+  t.eq(c:node(1):http("POST", "/queues/tasks", misnamed).status, 400)
   local mistyped = '{"kind": "a", "run_timeout_ms": false}'
   t.eq(c:node(1):http("POST", "/queues/tasks", mistyped).status, 400)
-  local _, err = c:node(1)
-    :eval 'mk.queue("tasks"):submit("a", 1, { run_timeout_ms = 1, timeout_ms = 2 })'
-  t.match(tostring(err), "remove timeout_ms")
+  local _, err = c:node(1):eval 'mk.queue("tasks"):submit("a", 1, { timeout_ms = 2 })'
+  t.match(tostring(err), "unknown option 'timeout_ms'.*run_timeout_ms")
 end)

@@ -98,6 +98,8 @@ static void idempotency_key_has_same_outcome_on_all_nodes(void **ctx)
     assert_reply(rig_call(c, leader, "propose", add), "5");
     assert_reply(rig_call(c, leader, "propose", add), "5");
     assert_reply(rig_call(c, next_host(leader), "propose", add), "5");
+    assert_rejected(rig_call(c, leader, "propose", "[\"counter\",\"add\",5,{\"id\":\"k\"}]"),
+                    ERR_INVALID);
     /* An empty key, as from an unset shell variable, is invalid. */
     assert_rejected(
         rig_call(c, leader, "propose", "[\"counter\",\"add\",5,{\"idempotency_key\":\"\"}]"),
