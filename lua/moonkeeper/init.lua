@@ -86,7 +86,8 @@ function mk.singleton(name, fn, opts)
   return require "moonkeeper.singleton"(name, fn, opts)
 end
 
-function mk.queue(name)
+function mk.queue(name, opts)
+  names.refuse_options(opts, "mk.queue(name)", "pass them to queue:configure", 2)
   return require "moonkeeper.queue"(name)
 end
 

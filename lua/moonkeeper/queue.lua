@@ -403,14 +403,10 @@ end
 
 -- Queues a run again. Returns true, or nil and an error.
 function Queue:retry(id, opts)
-  -- Release 0.10 ignored a second argument, such as the count in retry(key:gsub("^id/", "")).
-  if type(opts) ~= "table" then
-    opts = {}
-  end
   names.check_options(opts, RETRY_OPTIONS, 2)
   local args = identify(id)
   args.parent = self.parent
-  local reply, err = propose_fenced(self, "retry", args, opts.fence)
+  local reply, err = propose_fenced(self, "retry", args, opts and opts.fence)
   if not reply then
     return nil, err
   end

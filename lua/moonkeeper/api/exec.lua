@@ -71,11 +71,11 @@ local function check_args(argv, opts, level)
       level + 1
     )
   end
-  if argv.check ~= nil then
-    error(
-      'check is not part of argv; write mk.exec.run({ "program" }, { check = true })',
-      level + 1
-    )
+  for name in pairs(argv) do
+    if option_types[name] then
+      local message = '%s is not part of argv; write mk.exec.run({ "program" }, { %s = ... })'
+      error(message:format(name, name), level + 1)
+    end
   end
   names.check_options(opts, option_types, level + 1)
   local is_valid_tail = math.type(opts.tail_bytes) == "integer" and opts.tail_bytes >= 1

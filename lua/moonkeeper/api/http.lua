@@ -345,16 +345,29 @@ local function forbids_body(status)
   return code ~= nil and (code < 200 or code == 204 or code == 304)
 end
 
--- Converts a handler's result into the status, headers and body that the core expects.
-local function encode_response(res, method)
+local function check_response(res)
   if type(res) ~= "table" then
     error("route handler must return { status, headers, body }, got " .. type(res), 0)
   end
+  for name in pairs(res) do
+    if not names.is_one_of(name, RESPONSE_FIELDS) then
+      local hint = names.suggest(names.nearest(tostring(name), RESPONSE_FIELDS), RESPONSE_FIELDS)
+      error(("a route's response has no field '%s'; %s"):format(tostring(name), hint), 0)
+    end
+  end
+  if res.body and res.json ~= nil then
+    error("a route's response has both body and json; return only one", 0)
+  end
+end
+
+-- Converts a handler's result into the status, headers and body that the core expects.
+local function encode_response(res, method)
+  check_response(res)
   local fields = flatten_headers(res.headers, 1)
   local body = res.body or ""
   if res.status and forbids_body(res.status) then
     body = ""
-  elseif res.json ~= nil and not res.body then
+  elseif res.json ~= nil then
     add_json_content_type(fields)
     body = json.encode(res.json)
   elseif type(body) == "function" then
@@ -371,30 +384,6 @@ local function encode_response(res, method)
     )
   end
   return res.status or 200, fields, body
-end
-
--- Returns the name of a field of a handler's result that has no effect, or nil.
-local function find_ignored_field(res)
-  if type(res) ~= "table" then
-    return nil
-  end
-  for name in pairs(res) do
-    if not names.is_one_of(name, RESPONSE_FIELDS) or (name == "json" and res.body) then
-      return tostring(name)
-    end
-  end
-end
-
-local function log_ignored_field(route, name)
-  local hint = names.suggest(names.nearest(name, RESPONSE_FIELDS), RESPONSE_FIELDS)
-  if name == "json" then
-    hint = "return either body or json"
-  end
-  core.log(
-    "warn",
-    "a field of a route's response is ignored",
-    { route = route, field = name, hint = hint }
-  )
 end
 
 local Route = {}
@@ -423,7 +412,6 @@ function http.route(method, path, fn, opts)
     error("route handler must be a function, got " .. type(fn), 2)
   end
   local work_id = core.work_id(fn) -- the exclusive work, if any, that is registering the route
-  local has_warned = false
   local function handle_request(req)
     core.set_work_id(work_id)
     req.query = parse_query(req.query)
@@ -431,13 +419,7 @@ function http.route(method, path, fn, opts)
     if not req.query then
       return encode_response(TOO_MANY_PARAMETERS, req.method)
     end
-    local res = fn(req)
-    local ignored = not has_warned and find_ignored_field(res)
-    if ignored then
-      has_warned = true
-      log_ignored_field(method .. " " .. path, ignored)
-    end
-    return encode_response(res, req.method)
+    return encode_response(fn(req), req.method)
   end
   opts = opts or {}
   local timeout_ms = math.ceil(opts.timeout_ms or ROUTE_TIMEOUT_MS)

@@ -203,12 +203,8 @@ function timer.every(ms, fn, opts)
   if type(fn) ~= "function" then
     error("every(ms, fn): fn must be a function", 2)
   end
-  -- Release 0.9 ignored a third argument, so an error could keep a deployed app from loading.
-  local option_error = names.option_error(opts, { durable = true })
-  if option_error then
-    core.log("warn", "timer has an invalid option", { timer = core.locate(), err = option_error })
-  end
-  local name = type(opts) == "table" and opts.durable
+  names.check_options(opts, { durable = true }, 2)
+  local name = opts and opts.durable
   local work = name and check_durable(name)
   local run = name and run_durable or run_plain
   local self -- The function reads this only when its task runs, which is after the assignment.
@@ -226,13 +222,14 @@ end
 -- ---- one-shot timers ----------------------------------------------------------------------------
 
 -- Calls fn once after ms milliseconds.
-function timer.after(ms, fn)
+function timer.after(ms, fn, opts)
   if type(ms) ~= "number" or ms < 0 then
     error("after(ms, fn): ms must be a non-negative number, got " .. names.describe_number(ms), 2)
   end
   if type(fn) ~= "function" then
     error("after(ms, fn): fn must be a function", 2)
   end
+  names.refuse_options(opts, "after(ms, fn)", "only mk.timer.every can be durable", 2)
   return start(function()
     core.sleep(ms)
     core.wait_task(core.spawn_named("one-shot timer", callback.call, fn))

@@ -119,6 +119,13 @@ function names.check_options(opts, known, level)
   end
 end
 
+-- Raises an error if a function without options has been given some, which Lua would discard.
+function names.refuse_options(opts, signature, remedy, level)
+  if type(opts) == "table" then
+    error(("%s takes no options; %s"):format(signature, remedy), level + 1)
+  end
+end
+
 -- Raises an error unless each option in `minimums` is either absent or an integer no less than its
 -- minimum.
 function names.check_integers(opts, minimums, level)

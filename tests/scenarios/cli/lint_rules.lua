@@ -520,20 +520,24 @@ mk.task.spawn(function() mk.task.sleep(100) mk.on("leader_elected", f, options) 
 ]],
 })
 
-check_forms("lint warns about an ignored field of a response", "the field 'code' of a route's", {
-  template = 'mk.http.route("GET", "/a", function(req) %s end)',
-  warned = [[
+check_forms(
+  "lint warns about an unknown field of a response",
+  "a route's response has no field 'code'",
+  {
+    template = 'mk.http.route("GET", "/a", function(req) %s end)',
+    warned = [[
 return { code = 403 }
 if a then return { status = 200 } end local response = { body = "", ["code"] = 403 } return response
 local function reply(status) return { code = status } end return reply(403)
 ]],
-  correct = [[
+    correct = [[
 return { status = 200, headers = { code = 1 }, json = { code = 1 } }
 return { body = function() return { code = 1 } end, trailers = {} }
 local function describe() return { code = 1 } end return { json = describe() }
 local function again() return again() end return again()
 ]],
-})
+  }
+)
 
 check_forms(
   "lint warns about a field that an outcome never has",

@@ -111,7 +111,6 @@ t.describe("the fence of a write", function()
           depose(lock)
           note(outcome(queue:cancel(id)))
           note(outcome(queue:retry(id)))
-          note(outcome(queue:retry(id:gsub("^id/", ""))))
           note(queue:get(id).state)
           note(outcome(queue:retry(id, { fence = false })))
           return { key = lock.key, token = lock.token }
@@ -119,7 +118,7 @@ t.describe("the fence of a write", function()
         note(outcome(queue:retry(id, { fence = former })))
         note(select(2, pcall(queue.retry, queue, id, { fenced = true })):match "unknown option")
       end)]],
-      "ok fenced fenced canceled ok fenced unknown option"
+      "ok fenced canceled ok fenced unknown option"
     )
   end)
 

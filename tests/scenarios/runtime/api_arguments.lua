@@ -17,6 +17,28 @@ local function check(name, text, prepare)
 end
 
 check(
+  "options that would have no effect",
+  [=[
+> mk.timer.every(1000, print, { durabel = "x" })
+raises test:1: unknown option 'durabel'; did you mean 'durable'?
+> mk.timer.every(1000, print, "x")
+raises test:1: options must be a table, got string
+> mk.timer.after(1000, print, { durable = "x" })
+raises test:1: after(ms, fn) takes no options; only mk.timer.every can be durable
+> mk.queue("q", { slots = 8 })
+raises test:1: mk.queue(name) takes no options; pass them to queue:configure
+> mk.queue("q"):retry("1", false)
+raises test:1: options must be a table, got boolean
+> mk.kv.follow("a/", print, { read = "local" })
+raises test:1: follow(prefix, fn) takes no options; remove them, or use mk.kv.watch
+> mk.json.encode(1, { indnet = 2 })
+raises test:1: unknown option 'indnet'; did you mean 'indent'?
+> mk.exec.run { "a", timeout_ms = 1 }
+raises test:1: timeout_ms is not part of argv; write mk.exec.run({ "program" }, { timeout_ms = ... })
+]=]
+)
+
+check(
   "mk and option names",
   [=[
 > mk.kvv

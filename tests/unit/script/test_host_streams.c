@@ -80,7 +80,7 @@ static bool has_failure(struct fixture *f)
     return has_problems || TAILQ_FIRST(&f->host->apps)->uncaught.message != NULL;
 }
 
-static void ignored_field_of_a_response_is_logged_once_for_each_route(void **state)
+static void unknown_field_of_a_response_fails_the_request(void **state)
 {
     (void)state;
     struct fixture f;
@@ -93,17 +93,13 @@ static void ignored_field_of_a_response_is_logged_once_for_each_route(void **sta
              "  mk.http.route('GET', '/' .. name, function() return response end)\n"
              "end");
     assert_int_equal(request_as(&f, NULL, "/valid", false), 201);
-    assert_not_logged(&f, "is ignored");
-    static const char *const cases[][2] = {
-        {"/code", "field=code"}, {"/list", "field=1"}, {"/both", "return either body or json"}};
+    static const char *const cases[][2] = {{"/code", "no field 'code'; expected one of status"},
+                                           {"/list", "no field '1'"},
+                                           {"/both", "both body and json; return only one"}};
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
-        assert_int_equal(request_as(&f, NULL, cases[i][0], false), 200);
-        assert_logged(&f, "a field of a route's response is ignored");
-        assert_logged(&f, cases[i][0]);
+        assert_int_equal(request_as(&f, NULL, cases[i][0], false), 500);
         assert_logged(&f, cases[i][1]);
         clear_log(&f);
-        request_as(&f, NULL, cases[i][0], false);
-        assert_not_logged(&f, "is ignored");
     }
     fixture_close(&f);
 }
@@ -458,7 +454,7 @@ static void task_that_waits_for_the_heap_unwinds_when_canceled(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(ignored_field_of_a_response_is_logged_once_for_each_route),
+        cmocka_unit_test(unknown_field_of_a_response_fails_the_request),
         cmocka_unit_test(errors_of_requests_without_a_token_are_only_logged),
         cmocka_unit_test(grpc_calls_are_retryable_while_an_app_has_failed),
         cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),

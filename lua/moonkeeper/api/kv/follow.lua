@@ -6,6 +6,7 @@
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
+local names = require "moonkeeper.util.names"
 local open_watch = require "moonkeeper.api.watch"
 
 local RETRY_MS = 500
@@ -118,10 +119,11 @@ end
 --- Runs forever. Calls fn(name, value, version) for each existing key and each change, where `name`
 --- is the key without the prefix. A deletion has no value or version. Calls fn(nil) at the end of
 --- each listing.
-return function(prefix, fn)
+return function(prefix, fn, opts)
   if type(prefix) ~= "string" or type(fn) ~= "function" then
     error("follow(prefix, fn): a string and a function are required", 2)
   end
+  names.refuse_options(opts, "follow(prefix, fn)", "remove them, or use mk.kv.watch", 2)
   local versions = {}
   local retrier <close> = callback.retrier("watch of " .. prefix, fn)
   local detector <close> = feedback.new(fn)

@@ -1,6 +1,6 @@
 -- The warnings about unknown fields of plain tables: events, batches, settings, the results of API
--- functions, and the responses of routes. Such a field is nil or is ignored, so it never causes an
--- error.
+-- functions, and the responses of routes. Such a field is nil, or causes an error only when the
+-- route is requested.
 --
 -- The result of mk.config.declare is a lint.Record with the field `schema`, which is the call's
 -- argument.
@@ -13,7 +13,7 @@ local find_key = operators.find_key
 
 local UNKNOWN_FIELD = "%s has no field '%s'; its fields are %s"
 local UNDECLARED_SETTING = "the setting '%s' is not declared, so it is always nil; %s"
-local IGNORED_FIELD = "the field '%s' of a route's response is ignored; %s"
+local UNKNOWN_RESPONSE_FIELD = "a route's response has no field '%s', so the request fails; %s"
 local LIST_AS_RECORD = "this function receives a list of %s, which has no field '%s'; "
   .. "loop over the list with ipairs, or every batch is acknowledged unseen"
 
@@ -254,7 +254,10 @@ local function check_responses(file, handler)
   for _, response in ipairs(handler.returns) do
     for _, key in ipairs(response.keys or {}) do
       if not names.is_one_of(key.name, RESPONSE_FIELDS) then
-        file.warn(key.at, IGNORED_FIELD:format(key.name, suggest(key.name, RESPONSE_FIELDS)))
+        file.warn(
+          key.at,
+          UNKNOWN_RESPONSE_FIELD:format(key.name, suggest(key.name, RESPONSE_FIELDS))
+        )
       end
     end
     if response.call then
