@@ -29,7 +29,6 @@ local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an att
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
 -- A node can run 256 processes. The default leaves some to other apps.
-local MAX_PER_NODE_RULE = { type = "integer", min = 1, max = 256 }
 local MAX_PER_NODE = 224
 
 -- setting(name, default?) returns the schema rule of a setting that several bundled scripts share.
@@ -99,8 +98,8 @@ local settings = mk.config.declare({
   finish_ms = setting "finish_ms",
   history_bytes = setting "history_bytes",
   output_bytes = setting "output_bytes",
-  max_per_node = MAX_PER_NODE_RULE,
-  concurrency = MAX_PER_NODE_RULE, -- the former name of max_per_node
+  max_per_node = { type = "integer", min = 1, max = 256, default = MAX_PER_NODE },
+  concurrency = { removed = "rename it to max_per_node" },
   handlers_dir = { type = "string" },
   jobs = {
     type = "table",
@@ -117,7 +116,7 @@ local settings = mk.config.declare({
     "jobs.*.timeout_ms",
     "jobs.*.stop_ms",
     "max_per_node",
-    "concurrency",
+    "concurrency", -- so that a reference gets the error about the name
     "stop_ms",
     "finish_ms",
     "output_bytes",
@@ -201,9 +200,6 @@ end
 -- Applies the settings to the queue and to `configured`. All jobs are checked before any is
 -- changed. A run in progress is not affected.
 local function apply(new)
-  if new.max_per_node and new.concurrency then
-    error("config: concurrency is the former name of max_per_node; remove concurrency", 0)
-  end
   local wanted = {}
   local definitions = {} -- only for the jobs that have changed; false for a removed one
   for _, job in ipairs(new.jobs) do
@@ -217,7 +213,7 @@ local function apply(new)
     mk.unstable.task.reset_budget()
   end
   queue:configure {
-    slots = new.max_per_node or new.concurrency or MAX_PER_NODE,
+    slots = new.max_per_node,
     stop_ms = new.stop_ms,
     finish_ms = new.finish_ms,
     history_bytes = new.history_bytes,

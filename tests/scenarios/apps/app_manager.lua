@@ -537,6 +537,16 @@ t.describe("a local app", function()
     expect_calls(node)
   end)
 
+  t.it("runs from a saved copy whose settings have been renamed since", function()
+    local node, step = new_local_app { state = "failed", content = 1, failure = "refused" }
+    local config = mk.msgpack.encode { concurrency = 2 }
+    node.files["saved/app"] =
+      mk.msgpack.encode { api = 1, path = "bundled:cron", content = 1, files = {}, config = config }
+    step()
+    expect_calls(node, "load fallback")
+    t.eq(mk.msgpack.decode(node.specs[1].config), { max_per_node = 2 })
+  end)
+
   t.it("runs from its saved copy between retries, unless the copy is the same", function()
     for content, calls in ipairs { {}, { "load fallback" } } do
       local node, step = new_local_app { state = "failed", content = 1, failure = "broken" }

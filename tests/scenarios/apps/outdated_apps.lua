@@ -158,3 +158,62 @@ t.describe("a bundled script from release 0.4 [slow]", function()
     expect_running(c, node)
   end)
 end)
+
+t.describe("the stored cron setting concurrency [slow]", function()
+  local function settings(limit_name, limit)
+    local jobs = {}
+    for i, name in ipairs { "a", "b", "c" } do
+      jobs[i] = { name = name, schedule = "* * * * *", argv = { "work" } }
+    end
+    return { [limit_name] = limit, jobs = jobs }
+  end
+
+  local function start_cron(limit)
+    local config = settings("concurrency", limit)
+    return start { api = 1, path = "bundled:cron", files = {}, config = config }
+  end
+
+  local function expect_runs(c, count)
+    c:run_for(70000)
+    local running = 0
+    for _, run in ipairs(c:programs "work") do
+      running = running + (run.ended_ms and 0 or 1)
+    end
+    t.eq({ state_of(c:node(1):status()), running }, { "running", count })
+  end
+
+  local function restart(c)
+    c:crash(1, { host = true })
+    c:start()
+  end
+
+  local LONG = { timeout_ms = 600000 }
+
+  t.it("limits the runs, also after a restart and a rollback", function()
+    local c <close> = start_cron(1)
+    expect_runs(c, 1)
+    restart(c)
+    expect_runs(c, 1)
+    t.ok(c:deploy("app", "bundled:cron", { config = settings("max_per_node", 2), trial_ms = 0 }))
+    expect_runs(c, 2)
+    t.ok(c:rollback "app")
+    restart(c)
+    expect_runs(c, 1)
+  end, LONG)
+
+  t.it("may be a reference", function()
+    local c <close>, node = start_cron { from_file = "/limit", type = "number" }
+    t.ok(node:write_file("/limit", "2"))
+    expect_runs(c, 2)
+  end, LONG)
+
+  t.it("is refused in a new deployment", function()
+    local c <close> = start_cron(1)
+    local _, err = c:deploy("app", "bundled:cron", { config = settings("concurrency", 2) })
+    t.match(err.message, "concurrency has been removed; rename it to max_per_node")
+    _, err = c:deploy("app", "bundled:cron", { config = settings("concurency", 2) })
+    t.match(err.message, "unknown key 'concurency'; expected one of")
+    t.eq(err.message:find "concurrency", nil, "a removed setting is not suggested")
+    expect_runs(c, 1)
+  end, LONG)
+end)

@@ -117,7 +117,7 @@ t.describe("bundled:cron", function()
     local c <close> = cron.cluster(mode, jobs, {
       heartbeat_ms = 300,
       election_ms = { 1000, 1200 },
-      config = { jobs = jobs, concurrency = 2, finish_ms = 2000 },
+      config = { jobs = jobs, max_per_node = 2, finish_ms = 2000 },
     })
     c:program("spread", { run_ms = { 100, 10000 }, code = math.random(0, 1) })
     c:program("paused", { run_ms = { 100, 10000 } })

@@ -191,7 +191,7 @@ t.describe("a cron run", function()
   t.it("that cannot start is reported when later runs are skipped [slow]", function()
     local c <close> = start(
       "cron",
-      { concurrency = 1, jobs = { job "a", job "b" } },
+      { max_per_node = 1, jobs = { job "a", job "b" } },
       { a = { run_ms = 100 }, b = { run_ms = 8000 } }
     )
     request(c, "b")

@@ -24,6 +24,7 @@ local load_problem = require "moonkeeper.deploy.load_problem"
 local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.deploy.outdated"
 local references = require "moonkeeper.deploy.references"
+local renamed_settings = require "moonkeeper.deploy.renamed_settings"
 
 local READ_TIMEOUT_MS = 10000 -- A file on a hung mount must not block a rollback or a removal.
 
@@ -124,6 +125,9 @@ local function build_spec(name, version, bundle, is_running)
   -- If they are running already, a failed reload leaves them and the previous values in place.
   local is_trial = version.state == "trial"
   local is_strict = is_trial or is_running
+  if not is_trial then
+    renamed_settings.translate(bundle.path, bundle.config)
+  end
   -- Given describe_node, this raises an error if a job that may run on this node lacks a secret.
   local config, secrets = references.resolve(
     bundle.config,

@@ -13,6 +13,7 @@ local host = require "moonkeeper.apps.host"
 local kept_files = require "moonkeeper.apps.manager.kept_files"
 local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.deploy.outdated"
+local renamed_settings = require "moonkeeper.deploy.renamed_settings"
 local restarts = require "moonkeeper.apps.manager.restarts"
 
 -- An app whose main chunk is still running after this time is considered to have started
@@ -38,6 +39,11 @@ local function read_saved_copy(name)
   local is_valid = type(saved) == "table" and type(saved.path) == "string"
   if not is_valid or outdated.has_source(saved) then
     return nil
+  end
+  local config = saved.config and core.msgpack.decode(saved.config)
+  if renamed_settings.translate(saved.path, config) then
+    saved.config = core.msgpack.encode(config)
+    saved.content = nil -- The copy now differs from a configuration that still has the old name.
   end
   return saved
 end

@@ -15,6 +15,7 @@ local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
 local preview = require "moonkeeper.cli.apps.preview"
 local references = require "moonkeeper.deploy.references"
+local renamed_settings = require "moonkeeper.deploy.renamed_settings"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
 local work_changes = require "moonkeeper.cli.apps.work_changes"
@@ -42,7 +43,9 @@ local function fetch_current_config(name)
   if not cli.check(history, err).current then
     return nil
   end
-  local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = history.current.id })).config
+  local stored = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = history.current.id }))
+  local config = stored.config
+  renamed_settings.translate(stored.path, config)
   if next(config) then
     cli.note(("%s: keeping the configuration of version %d"):format(name, history.current.version))
   end

@@ -8,6 +8,7 @@ local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
 local outdated = require "moonkeeper.deploy.outdated"
 local preview = require "moonkeeper.cli.apps.preview"
+local renamed_settings = require "moonkeeper.deploy.renamed_settings"
 local show = require "moonkeeper.cli.apps.show"
 local work_changes = require "moonkeeper.cli.apps.work_changes"
 
@@ -201,6 +202,7 @@ local function refuse_outdated(name, version)
   end
   local reason = outdated.REASON
   if not outdated.has_source(app) then
+    renamed_settings.translate(app.path, app.config)
     local failure = preview.find_error(name, app)
     if not failure then
       return

@@ -7,6 +7,7 @@
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
+local renamed_settings = require "moonkeeper.deploy.renamed_settings"
 
 -- The requests of fetch_for_rollback() together get --timeout divided by this, which is 1 s by
 -- default.
@@ -163,6 +164,7 @@ function work_changes.fetch_for_rollback(name, old, new)
   if not old_app or not new_app then
     return nil
   end
+  renamed_settings.translate(old_app.path, old_app.config)
   -- app_check returns the policy of the running version, which is the new one, and the policy of
   -- the bundle that it is given. The replaced version may be faulty, so it is given only if it has
   -- another script, and thus may have another policy.
