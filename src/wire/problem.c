@@ -118,6 +118,7 @@ void problems_add_all(struct problems *list, const struct problems *from)
         const struct problem *p = &from->at[i];
         struct problem *copy = problems_add(list, p->code, p->subject, "%s", p->cause);
         copy->severity = p->severity;
+        copy->details = slice_copy(slice_bytes(p->details));
         problem_set_remedy(copy, "%s", p->remedy);
     }
 }
@@ -139,6 +140,7 @@ static void problem_close(struct problem *problem)
     free(problem->subject);
     free(problem->cause);
     free(problem->remedy);
+    slice_close(&problem->details);
 }
 
 void problems_remove(struct problems *list, enum problem_code code, const char *subject)
@@ -263,6 +265,11 @@ void problems_write(const struct problems *list, struct buffer *out)
         struct open_map map = map_begin(out);
         problem_write_fields(&list->at[i], out);
         write_text_field(out, "impact", impact_name(list->at[i].impact));
+        const struct bytes details = slice_bytes(list->at[i].details);
+        if (details.size > 0) {
+            write_text(out, "details");
+            buffer_add_bytes(out, details);
+        }
         map_end(map);
     }
 }

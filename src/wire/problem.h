@@ -69,6 +69,8 @@ struct problem {
     char *subject;      /* Affected peer, app or job; empty for the node itself. */
     char *cause;
     char *remedy;
+    /* What programs need to know, so that none reads the cause: a MessagePack map, or empty. */
+    struct slice details;
     uint64_t age_us; /* Maintained only by the monitor that announces changes. */
 };
 
@@ -113,7 +115,8 @@ void problem_index_close(struct problem_index *index);
 
 /* Writes the map entries code, severity, subject, cause and remedy, without a map header. */
 void problem_write_fields(const struct problem *problem, struct buffer *out);
-/* Writes the list as a MessagePack array of maps, which also have the entry impact. */
+/* Writes the list as a MessagePack array of maps, which also have the entry impact, and the entry
+ * details if the problem has any. */
 void problems_write(const struct problems *list, struct buffer *out);
 
 #endif

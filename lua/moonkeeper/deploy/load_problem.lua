@@ -1,7 +1,7 @@
 -- The health problems of a node that does not run the accepted version of an app.
 --
--- A problem has no field for the version, so its cause starts with a heading that clients can
--- recognize. The headings must stay the same across releases.
+-- The details of such a problem are { version }. Release 0.11 has no details, and its CLI recognizes
+-- the heading of the cause, so the headings must stay for as long as an upgrade can start there.
 local load_problem = { FAILED = "app_not_deployed", OUTDATED = "app_outdated" }
 
 local HEADINGS = {
@@ -19,6 +19,9 @@ end
 function load_problem.matches(problem, name, version)
   if not HEADINGS[problem.code] then
     return false
+  end
+  if problem.details then
+    return problem.subject == name and problem.details.version == version
   end
   local heading = HEADINGS[problem.code]:format(version, name)
   return problem.cause:sub(1, #heading) == heading

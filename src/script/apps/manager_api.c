@@ -422,17 +422,21 @@ static int host_set_witness(lua_State *L)
     return 0;
 }
 
-/* set_problem(code, subject, cause | nil, remedy?): reports or clears a health problem of the node */
+/* set_problem(code, subject, cause | nil, remedy?, details?): reports or clears a health problem of
+ * the node. details is an encoded map. */
 static int host_set_problem(lua_State *L)
 {
     const char *name = luaL_checkstring(L, 1), *subject = luaL_checkstring(L, 2);
     const char *cause = luaL_optstring(L, 3, NULL), *remedy = luaL_optstring(L, 4, NULL);
+    size_t details_size;
+    const char *details = luaL_optlstring(L, 5, "", &details_size);
     struct problems *reports = &thread_app(L)->reports;
     const enum problem_code code = problem_find_code(name);
     luaL_argcheck(L, code != PROBLEM_COUNT, 1, "unknown problem code");
     problems_remove(reports, code, subject);
     if (cause != NULL) {
         struct problem *problem = problems_add(reports, code, subject, "%s", cause);
+        problem->details = slice_copy(bytes_of(details, details_size));
         if (remedy != NULL) {
             problem_set_remedy(problem, "%s", remedy);
         }

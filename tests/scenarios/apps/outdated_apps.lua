@@ -66,6 +66,7 @@ local function expect_waiting(node, cause, remedy)
   t.eq({ #status.problems, state_of(status) }, { 1 })
   local problem = status.problems[1]
   t.eq({ problem.code, problem.subject, problem.impact }, { "app_outdated", "app", "work" })
+  t.eq(problem.details, { version = 1 })
   t.match(problem.cause, cause)
   t.match(problem.remedy, remedy or "")
 end
@@ -152,7 +153,8 @@ t.describe("a bundled script from release 0.4 [slow]", function()
 
   t.it("is retried if a referenced file is missing", function()
     local c <close>, node = start(worker { env = { A = { from_file = "/late" } } })
-    t.eq(node:status().problems[1].code, "app_not_deployed")
+    local problem = node:status().problems[1]
+    t.eq({ problem.code, problem.details }, { "app_not_deployed", { version = 1 } })
     t.ok(node:eval "return mk.fs.write('/late', 'x')")
     c:run_for(10000)
     expect_running(c, node)

@@ -31,10 +31,11 @@ local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
--- The text of the problem drain_pending. The new leader parses it to learn which work the old
--- leader awaits, so it is part of the protocol between releases.
+-- The text of the problem drain_pending. A leader of release 0.11 parses it, and a node of that
+-- release sends no details, so both lines must stay for as long as an upgrade can start there.
 local PENDING_CAUSE = "leader-only work %s has yet to keep running on another node"
 local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
+local DEFAULT_REMEDY <const> = nil
 
 ---@class draining_leader.Handover
 ---@field work string[] The healthy work that this node has given up.
@@ -75,7 +76,9 @@ local function report_handover(has_other_leader)
     handover.since_ms = core.now_ms() -- PROOF_MS counts only while another node leads.
   end
   local unproven = find_unproven_work()
-  host.set_problem("drain_pending", "", unproven and PENDING_CAUSE:format(unproven))
+  local cause = unproven and PENDING_CAUSE:format(unproven)
+  local details = core.msgpack.encode { work = unproven }
+  host.set_problem("drain_pending", "", cause, DEFAULT_REMEDY, details)
   if not unproven and not nodes.is_fallback() then
     handover = nil
   end
@@ -159,7 +162,7 @@ local function fetch_awaited_work(id)
   end
   for _, problem in ipairs(status.problems or {}) do
     if problem.code == "drain_pending" then
-      return problem.cause:match(PENDING_PATTERN)
+      return problem.details and problem.details.work or problem.cause:match(PENDING_PATTERN)
     end
   end
   return nil

@@ -293,10 +293,15 @@ function Instance:load(version)
   return self:try_load(version, { fresh = true })
 end
 
+local function set_load_problem(code, name, version, cause, remedy)
+  host.set_problem(code, name, cause, remedy, core.msgpack.encode { version = version.version })
+end
+
 -- Reports that an outdated version waits for a new deployment.
 function Instance:report_waiting(version, failure)
   self.is_waiting = true
-  host.set_problem(load_problem.OUTDATED, self.name, outdated.describe(self.name, version, failure))
+  local cause, remedy = outdated.describe(self.name, version, failure)
+  set_load_problem(load_problem.OUTDATED, self.name, version, cause, remedy)
 end
 
 function Instance:clear_waiting()
@@ -307,7 +312,7 @@ end
 -- Reports that a version cannot be loaded.
 function Instance:report_failure(version, failure)
   local cause = load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
-  host.set_problem(load_problem.FAILED, self.name, cause)
+  set_load_problem(load_problem.FAILED, self.name, version, cause)
 end
 
 function Instance:clear_failure()
