@@ -42,6 +42,7 @@ const struct reason reasons[] = {
     {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
      "the fence belongs to a former holder of a lock or singleton"},
     {"closed", ERR_UNREACHABLE, NULL, "a socket is closed, or its peer has finished sending"},
+    {"invalid_url", ERR_INVALID, NULL, "the URL of an HTTP request is unusable"},
     {NULL, ERR_OK, NULL, NULL},
 };
 

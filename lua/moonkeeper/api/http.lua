@@ -194,14 +194,14 @@ local function send_request(method, url, fields, body, opts)
   local pems = NO_FILES
   if opts.ca_file or opts.cert_file then
     local until_ms = core.now_ms() + timeout_ms
-    local err
-    pems, err = connection_files.read_tls(opts, until_ms)
-    if err then
-      return nil, err
+    local read_err
+    pems, read_err = connection_files.read_tls(opts, until_ms)
+    if read_err then
+      return nil, read_err
     end
     timeout_ms = math.min(timeout_ms, math.max(1, until_ms - core.now_ms()))
   end
-  return core.http_request(
+  local res, err = core.http_request(
     method,
     url,
     fields,
@@ -216,6 +216,10 @@ local function send_request(method, url, fields, body, opts)
     pems.cert_file,
     pems.key_file
   )
+  if not res then
+    return nil, connection_files.add_paths(err, opts)
+  end
+  return res
 end
 
 -- The public functions reach this one through a tail call, so the script is at stack level 2.
@@ -236,7 +240,6 @@ local function request(opts, method)
   end
   local res, err = send_request(method, url, fields, body, opts)
   if not res then
-    err = connection_files.add_paths(err, opts)
     if opts.check then
       raise_no_response(method, url, err)
     end

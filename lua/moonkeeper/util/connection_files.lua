@@ -48,8 +48,8 @@ function connection_files.add_paths(err, opts)
       paths[#paths + 1] = ("%s %s"):format(name, opts[name])
     end
   end
-  local is_about_contents = err.message:find "^cannot load %l+_file"
-    or err.message:find "^cannot set up TLS"
+  -- Once its URL has been accepted, only the TLS files can make a connection invalid.
+  local is_about_contents = err.code == "invalid" and err.reason ~= "invalid_url"
   if #paths == 0 or not is_about_contents then
     return err
   end

@@ -85,6 +85,14 @@ static void set_lookup_label(const struct app *app, struct http_spec *spec)
     }
 }
 
+/* Stack: [-0, +2]. */
+static int fail_url(lua_State *L, const char *message)
+{
+    report_fail(L, ERR_INVALID, message);
+    report_set_reason(L, "invalid_url");
+    return 2;
+}
+
 /* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
  *              ca_file?, cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?)
  *   -> {status, {name, value, ...}, body} | nil, err */
@@ -107,10 +115,10 @@ static int core_http_request(lua_State *L)
     struct task *task = task_require_waitable(L);
     api_lead_require(L, task);
     if (url_parse(text, &url, &errmsg) != ERR_OK) {
-        return report_fail(L, ERR_INVALID, errmsg.text);
+        return fail_url(L, errmsg.text);
     }
     if (!url.tls && (spec.paths[HTTP_CA_FILE] != NULL || spec.paths[HTTP_CERT_FILE] != NULL)) {
-        return report_fail(L, ERR_INVALID, "ca_file and cert_file require an https:// URL");
+        return fail_url(L, "ca_file and cert_file require an https:// URL");
     }
     spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;

@@ -78,6 +78,7 @@ t.describe("an error", function()
     add(mk.kv.txn(ops))
     add(mk.kv.set("k", 1, { if_version = 5 }))
     add(mk.cluster.call("n9", "topic"))
+    add(mk.http.get "ftp://a")
     return found
   ]],
     {
@@ -93,6 +94,7 @@ t.describe("an error", function()
       "rejected/too_many_operations",
       "conflict/nil",
       "not_found/unknown_member",
+      "invalid/invalid_url",
     }
   )
 
