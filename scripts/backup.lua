@@ -40,7 +40,7 @@ local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "backup" },
 }, { local_settings = { "argv", "keep", "timeout_ms" } })
 if settings.user and not settings.argv then
-  error("config: user requires argv", 0)
+  mk.unstable.config.reject("user requires argv")
 end
 mk.unstable.job.use_account(settings.user)
 mk.unstable.job.declare_program("the upload", settings)

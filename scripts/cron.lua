@@ -161,7 +161,7 @@ local function build_definition(job)
   if job.handler then
     local fn, err = mk.unstable.job.load_handler(job.handler, settings.handlers_dir)
     if not fn then
-      error(("config: job %s: %s"):format(job.name, err), 0)
+      mk.unstable.config.reject(("job %s: %s"):format(job.name, err))
     end
     definition.run = function(args, run)
       run.slot = plan.extract_time(run.slot)

@@ -64,15 +64,15 @@ local settings = mk.config.declare({
   keep = { type = "integer", min = 1, max = 10000, default = 500 },
 }, { local_settings = { "url", "headers", "argv", "timeout_ms" } })
 if (settings.url == nil) == (settings.argv == nil) then
-  error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
+  mk.unstable.config.reject("exactly one of url (a webhook) and argv (a program) is required")
 end
 if settings.user and not settings.argv then
-  error("config: user requires argv", 0)
+  mk.unstable.config.reject("user requires argv")
 end
 mk.unstable.job.use_account(settings.user)
 mk.unstable.job.declare_program("the delivery of notifications", settings)
 if settings.keep < settings.rate_limit then
-  error("config: keep must be at least rate_limit", 0)
+  mk.unstable.config.reject("keep must be at least rate_limit")
 end
 if not settings.events then
   local is_forwarding = #settings.forward > 0

@@ -119,7 +119,7 @@ local definitions = {} -- by kind; false for a removed one
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
 local function build_definition(new, name, kind)
   local function reject(text)
-    error(("config: kinds.%s%s"):format(name, text), 0)
+    mk.unstable.config.reject(("kinds.%s%s"):format(name, text))
   end
   if #name > KIND_BYTES_MAX or not name:find "^%C+$" then
     reject((": a name must have 1 to %d bytes and no control characters"):format(KIND_BYTES_MAX))
@@ -150,7 +150,7 @@ end
 local function apply(new)
   local conflict = mk.unstable.lease.defaults.find_tolerance_error(new)
   if conflict then
-    error("config: " .. conflict, 0)
+    mk.unstable.config.reject(conflict)
   end
   local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do

@@ -33,6 +33,7 @@ local unstable = {
     conceal = config.conceal,
     replace_with_source = config.replace_with_source,
     redact = core.public_error,
+    reject = config.reject,
   },
   health = { is_rejected = trial.is_rejected, publish = health.publish },
   http = {},

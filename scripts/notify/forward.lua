@@ -114,7 +114,7 @@ function forward.start(settings, dead_letters)
   -- The app's own writes would be forwarded, and each rejection would cause another event.
   for i, rule in ipairs(settings.forward) do
     if starts_with(own, rule.prefix) or starts_with(rule.prefix, own) then
-      error(("config: forward[%d].prefix must not overlap %s, which notify uses"):format(i, own), 0)
+      mk.unstable.config.reject(("forward[%d].prefix must not overlap %s, which notify uses"):format(i, own))
     end
   end
   for _, rule in ipairs(settings.forward) do

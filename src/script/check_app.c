@@ -170,12 +170,6 @@ static void format_location(const struct task *task, char *out, size_t size)
     }
 }
 
-/* Matches the error prefix used by mk.config.declare and by custom validation in scripts. */
-static bool is_config_error(const char *failure)
-{
-    return strncmp(failure, "config: ", strlen("config: ")) == 0;
-}
-
 static void list_commit_filters(const struct app *app, struct script_declarations *out)
 {
     const struct hook *hook;
@@ -207,7 +201,8 @@ static enum err fill_check_result(struct app *app, struct script_check_result *o
         return ERR_OK;
     }
     out->config_invalid = app->declared && !app->config_valid;
-    out->config_incomplete = app->missing_settings || is_config_error(app->failure);
+    out->config_rejected = app->has_rejected_settings;
+    out->config_incomplete = app->missing_settings || app->has_rejected_settings;
     buffer_add_format(&out->error, "%s", app->failure);
     return ERR_INVALID;
 }

@@ -314,6 +314,9 @@ struct script_check {
 struct script_check_result {
     bool declared;       /* mk.config.declare was called */
     bool config_invalid; /* configuration violates the declared schema */
+    /* The schema or another rule of the script has rejected the configuration, and the error has
+     * not been withheld. */
+    bool config_rejected;
     /* A setting was missing, so a complete configuration may fix the error. */
     bool config_incomplete;
     bool blocked;           /* the main chunk blocked before finishing */

@@ -313,11 +313,16 @@ function config.declare(schema, opts)
   problem = find_reference_error(current) or validate(current, schema)
   core.mark_config_validated(not problem)
   if problem then
-    error(problem, 0)
+    core.reject_settings(problem)
   end
   mark_missing(initially_missing)
   declared_schema = schema
   return current
+end
+
+-- Raises an error about the settings that a schema cannot express.
+function config.reject(problem)
+  core.reject_settings("config: " .. problem)
 end
 
 -- Reconfiguration ---------------------------------------------------------------------------------
@@ -339,7 +344,7 @@ local function register(fn, policy)
       problem = validate(values, declared_schema)
     end
     if problem then
-      error(problem, 0)
+      core.reject_settings(problem)
     end
     mark_missing(missing)
     if callback.call(fn, values, current) == false then

@@ -14,9 +14,9 @@ function outdated.has_source(stored)
   return not stored.api and not stored.path:find "^bundled:"
 end
 
---- Returns true if the error of a bundle shows that its settings were written for release 0.4.
-function outdated.has_settings(stored, failure)
-  return not stored.api and failure:find "^config: " ~= nil
+--- Returns true if a bundle's settings were written for release 0.4, and so may no longer be valid.
+function outdated.has_settings(stored)
+  return not stored.api
 end
 
 --- Returns the cause and the remedy of the health problem, given a version record and why it cannot

@@ -777,6 +777,11 @@ function core.read_setting(...) end
 ---@return any ...
 function core.record_cleanup_failure(...) end
 
+-- reject_settings(message): raises the message, and records that the settings are at fault
+-- (src/script/api/app.c)
+---@return any ...
+function core.reject_settings(...) end
+
 -- release_heap() (src/script/api/task_limits.c)
 ---@return any ...
 function core.release_heap(...) end

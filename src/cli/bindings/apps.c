@@ -94,8 +94,8 @@ static int core_require_script(lua_State *L)
     return 0;
 }
 
-/* lint_app(name, path, files, config?, environment?) -> error message | nil, whether the config
- * violates the schema. Without a config, checks the files but does not run the main chunk. */
+/* lint_app(name, path, files, config?, environment?) -> error message | nil, cause. The cause is
+ * a table with the flags of struct script_check_result that explain the error. Without a config, checks the files but does not run the main chunk. */
 static int core_lint_app(lua_State *L)
 {
     lua_settop(L, 5);
@@ -112,7 +112,11 @@ static int core_lint_app(lua_State *L)
     struct script_check_result checked;
     enum err e = check_app(&app, buffer_bytes(bindings_encode(L, 5)), &checked);
     lua_pushstring(L, e != ERR_OK ? buffer_text(&checked.error) : NULL);
+    lua_createtable(L, 0, 3);
     lua_pushboolean(L, checked.config_invalid);
+    lua_setfield(L, -2, "violates_schema");
+    lua_pushboolean(L, checked.config_rejected);
+    lua_setfield(L, -2, "has_rejected_settings");
     script_check_result_close(&checked);
     return 2;
 }

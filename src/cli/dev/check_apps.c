@@ -169,7 +169,8 @@ static void print_findings(const struct script_check_result *checked)
 {
     struct buffer out = {0};
     bool has_policy = checked->policy.size > 0;
-    write_map(&out, has_policy ? 3 : 2);
+    write_map(&out, has_policy ? 4 : 3);
+    write_bool_field(&out, "has_rejected_settings", checked->config_rejected);
     if (has_policy) {
         write_text(&out, "policy");
         buffer_add_bytes(&out, buffer_bytes(&checked->policy));

@@ -53,6 +53,17 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
+/* reject_settings(message): raises the message, and records that the settings are at fault */
+static int core_reject_settings(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    const char *message = luaL_checkstring(L, 1);
+    /* A withheld error may be due to a secret, which can change without new settings. */
+    app->has_rejected_settings = app_public_error(app, message) != app->withheld_error;
+    lua_settop(L, 1);
+    return lua_error(L);
+}
+
 /* add_lint_warning(text): records a warning for `lint` and `apps deploy`; no effect on a node */
 static int core_add_lint_warning(lua_State *L)
 {
@@ -200,6 +211,7 @@ void api_app_add(lua_State *L)
         {"config", core_config},
         {"mark_config_validated", core_mark_config_validated},
         {"mark_setting_missing", core_mark_setting_missing},
+        {"reject_settings", core_reject_settings},
         {"add_lint_warning", core_add_lint_warning},
         {"publish_status", core_publish_status},
         {"declare_work", core_declare_work},

@@ -427,6 +427,10 @@ static void fail_handover(struct handover *h)
         app_add_failed(h->host, h->spec, h->errmsg.text, traceback);
     }
     if (h->staged != NULL) {
+        struct app *remaining = app_find(h->host, h->name);
+        if (remaining != NULL) {
+            remaining->has_rejected_settings = h->staged->has_rejected_settings;
+        }
         app_free(h->staged);
         h->staged = NULL;
     }

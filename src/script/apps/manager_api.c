@@ -338,11 +338,12 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
     static const char *const roles[] = {
         [RELOAD_ROLE_NONE] = "none", [RELOAD_ROLE_CAUSE] = "cause", [RELOAD_ROLE_INPUT] = "input"};
     lua_pushstring(L, roles[app != NULL ? app->reload_role : RELOAD_ROLE_NONE]);
-    return 3;
+    lua_pushboolean(L, app != NULL && app->has_rejected_settings);
+    return 4;
 }
 
-/* load(name, spec) -> true | false, failure?, role?. Reloads one app, or stops a deployed app if
- * spec is nil. role names an enum app_reload_role. A result of false without a failure means that
+/* load(name, spec) -> true | false, failure?, role?, has_rejected_settings?. Reloads one app, or
+ * stops a deployed app if spec is nil. role names an enum app_reload_role. A result of false without a failure means that
  * the app is busy; the manager is notified when it can retry. */
 static int host_load(lua_State *L)
 {
@@ -366,6 +367,7 @@ static int host_load(lua_State *L)
     if (old != NULL) {
         app_set_uncaught(old, NULL, NULL);
         old->reload_role = RELOAD_ROLE_NONE;
+        old->has_rejected_settings = false;
     }
     /* The manager's requests have no limit, so the ID is never 0. This call can raise an error, so
      * it precedes the allocations. */

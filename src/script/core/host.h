@@ -114,6 +114,9 @@ struct app {
     bool declared;               /* mk.config.declare() was called */
     bool config_valid;           /* configuration matches the declared schema */
     bool missing_settings;       /* a required setting is missing */
+    /* The main chunk or the last load has failed because of the settings, whatever the values of
+     * the secrets are. */
+    bool has_rejected_settings;
     bool lints_strictly;         /* see struct script_app */
     struct buffer lint_warnings; /* lines from the strict check */
 

@@ -309,7 +309,7 @@ t.describe("an accepted version", function()
 
   t.it("is not retried if it is from release 0.4 and has invalid settings", function()
     local node, instance = new_instance()
-    node.load_result = { false, "config: x has been removed", "none" }
+    node.load_result = { false, "x is unknown", "none", true }
     local accepted = { version = 1, id = 1, state = "accepted", origin = "bundled:x" }
     for bundle, calls in pairs { [{ api = 1 }] = { "load 1", "load 1" }, [{}] = { "load 1" } } do
       bundle.path, bundle.files, bundle.config = "bundled:x", {}, {}

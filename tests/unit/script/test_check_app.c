@@ -91,7 +91,8 @@ static void missing_settings_are_reported_as_incomplete(void **state)
         bool lacks;
     } cases[] = {
         {"mk.config.declare { a = { type = 'string', required = true } }", true},
-        {"error('config: a or b is needed', 0)", true},
+        {"mk.unstable.config.reject 'a or b is needed'", true},
+        {"error('config: the text does not count', 0)", false},
         {"assert(mk.config.get 'a')", true},
         {"require 'no.such'", false},
         {"mk.config.get('a', 1) error 'no'", false},

@@ -159,7 +159,7 @@ function Reconciler:apply(entries)
   for i, entry in ipairs(entries) do
     local name = entry[self.key]
     if name == nil or wanted[name] then
-      error(("config: every entry must have a unique '%s'"):format(self.key), 0)
+      core.reject_settings(("config: every entry must have a unique '%s'"):format(self.key))
     end
     order[i] = name
     wanted[name] = core.msgpack.encode(entry)

@@ -50,17 +50,23 @@ local function run_check(request, bundle)
   })
 end
 
+local function has_rejected_settings(result)
+  local found = core.msgpack.decode(result.stdout)
+  return found and found.has_rejected_settings
+end
+
 -- Logs the error of an app with secrets, and returns the text to put in the reply. An error can
 -- quote a part of a secret, which masking would miss, so that text normally has only the error's
 -- location.
-local function withhold_error(request, bundle, text)
+local function withhold_error(request, bundle, result)
+  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   core.log("warn", "a dry run has failed", { name = request.app, err = mask(text) })
   -- A deployment publishes some errors in the configuration despite the secrets. A second check,
   -- which knows that the app has secrets, shows whether this is one of them.
   bundle.has_secrets = true
-  if text:find "^config: " then
+  if has_rejected_settings(result) then
     local published = run_check(request, bundle)
-    if published and published.stderr:find "^config: " then
+    if published and has_rejected_settings(published) then
       return published.stderr:sub(1, ERROR_BYTES_MAX)
     end
   end
@@ -246,11 +252,10 @@ local function check_bundle(request, reply)
     add_findings(reply, request.app, found, deadline_ms)
     return nil
   end
-  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   if secrets then
-    return withhold_error(request, bundle, text)
+    return withhold_error(request, bundle, result)
   end
-  return text
+  return result.stderr:sub(1, ERROR_BYTES_MAX)
 end
 
 local function decode_policy(app)

@@ -229,11 +229,11 @@ function Instance:try_load(version, options)
   spec.fresh = options.fresh
   spec.index = index
   local old = self:app()
-  local loaded, failure, role = self:replace(spec)
+  local loaded, failure, role, has_rejected_settings = self:replace(spec)
   if loaded then
     self:record_load(version, state, old)
   end
-  if failure and outdated.has_settings(bundle, failure) then
+  if has_rejected_settings and outdated.has_settings(bundle) then
     role = "outdated"
   end
   return loaded, failure, role

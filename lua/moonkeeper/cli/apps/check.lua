@@ -88,16 +88,16 @@ local function lint_bundle(name, app, config, unchecked, environment)
     end
   end
   -- lint_app() checks the source and, if it is given settings, also runs the main chunk with them.
-  local message, violates_schema = cli.lint_app(name, app.path, app.files, config, environment)
+  local message, cause = cli.lint_app(name, app.path, app.files, config, environment)
   if not message then
     return {}
   end
   -- A violation of the schema is certain, because mk.config checks only the type of a placeholder.
   -- Bundled scripts also have rules for their settings outside the schema, but never apply them to
   -- the value of a reference.
-  local is_bundled_rule = app.path:find "^bundled:" and message:find "^config: "
-  if #unchecked == 0 or violates_schema or is_bundled_rule then
-    return { error = message, violates_schema = violates_schema }
+  local is_bundled_rule = app.path:find "^bundled:" and cause.has_rejected_settings
+  if #unchecked == 0 or cause.violates_schema or is_bundled_rule then
+    return { error = message, violates_schema = cause.violates_schema }
   end
   -- The main chunk may have failed on a placeholder, so only the errors in its source are certain.
   local source_error = cli.lint_app(name, app.path, app.files)
