@@ -203,6 +203,7 @@ static enum err fill_check_result(struct app *app, struct script_check_result *o
     out->config_invalid = app->declared && !app->config_valid;
     out->config_rejected = app->has_rejected_settings;
     out->config_incomplete = app->missing_settings || app->has_rejected_settings;
+    memcpy(out->missing_module, app->missing_module, sizeof out->missing_module);
     buffer_add_format(&out->error, "%s", app->failure);
     return ERR_INVALID;
 }

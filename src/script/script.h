@@ -311,6 +311,7 @@ struct script_check {
     const struct entropy_port *entropy;
     const struct zones_port *zones; /* NULL: UTC only */
 };
+enum { SCRIPT_MODULE_NAME_MAX = 128 };
 struct script_check_result {
     bool declared;       /* mk.config.declare was called */
     bool config_invalid; /* configuration violates the declared schema */
@@ -319,6 +320,8 @@ struct script_check_result {
     bool config_rejected;
     /* A setting was missing, so a complete configuration may fix the error. */
     bool config_incomplete;
+    /* The module whose absence has caused the error, or "". */
+    char missing_module[SCRIPT_MODULE_NAME_MAX];
     bool blocked;           /* the main chunk blocked before finishing */
     char location[128];     /* blocking location, e.g. " (at worker.lua:7)" */
     struct buffer error;    /* error text */

@@ -117,6 +117,8 @@ static int core_lint_app(lua_State *L)
     lua_setfield(L, -2, "violates_schema");
     lua_pushboolean(L, checked.config_rejected);
     lua_setfield(L, -2, "has_rejected_settings");
+    lua_pushstring(L, checked.missing_module[0] != 0 ? checked.missing_module : NULL);
+    lua_setfield(L, -2, "missing_module");
     script_check_result_close(&checked);
     return 2;
 }

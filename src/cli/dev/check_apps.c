@@ -319,15 +319,8 @@ fail:
 
 /* ---- single scripts -------------------------------------------------------------------------- */
 
-/* Matches an uncaught "module not found" error from require. */
-static bool is_missing_module_error(const char *failure)
-{
-    const char *module = strstr(failure, "module '");
-    return module != NULL && strstr(module, "' not found:") != NULL;
-}
-
 static int report_script_error(const struct cli *cli, enum err e, const char *path,
-                               const char *error)
+                               const char *error, bool lacks_module)
 {
     struct buffer text = {0};
     if (strncmp(error, path, strlen(path)) != 0) {
@@ -335,7 +328,7 @@ static int report_script_error(const struct cli *cli, enum err e, const char *pa
     }
     buffer_add_format(&text, "%s", error);
     const char *hint = NULL;
-    if (is_missing_module_error(error)) {
+    if (lacks_module) {
         hint = "Add the module to the app. If a node's lua_path provides it, pass the node's "
                "configuration with -c FILE";
     }
@@ -387,14 +380,15 @@ int check_script(const struct cli *cli, const struct app_source *source, const c
     struct script_check_result checked;
     e = check_app(&app, (struct bytes){0}, &checked);
     const char *error = buffer_text(&checked.error);
+    const bool lacks_module = checked.missing_module[0] != 0;
     int exit_code = EXIT_OK;
     /* The script runs without settings here, so an error that follows the use of an absent setting
      * is only a note. A missing module is the exception, because it is an error with any
      * settings. */
-    if (e != ERR_OK && checked.config_incomplete && !is_missing_module_error(error)) {
+    if (e != ERR_OK && checked.config_incomplete && !lacks_module) {
         buffer_add_format(notes, "%s", error);
     } else if (e != ERR_OK) {
-        exit_code = report_script_error(cli, e, path, error);
+        exit_code = report_script_error(cli, e, path, error, lacks_module);
     }
     config_close(&config);
     script_check_result_close(&checked);

@@ -75,6 +75,9 @@ enum app_phase {
     APP_STAGED,   /* new generation; only the main chunk and tasks it depends on run */
 };
 
+/* Registry key of the original function require, which a script may replace. */
+#define REQUIRE_KEY "moonkeeper.require"
+
 /* The part that the running generation had in a failed reload. */
 enum app_reload_role {
     RELOAD_ROLE_NONE,
@@ -110,10 +113,10 @@ struct app {
     struct line_counts line_counts;
     uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
     struct script_version version;
-    struct slice config;         /* MessagePack map, or empty */
-    bool declared;               /* mk.config.declare() was called */
-    bool config_valid;           /* configuration matches the declared schema */
-    bool missing_settings;       /* a required setting is missing */
+    struct slice config;   /* MessagePack map, or empty */
+    bool declared;         /* mk.config.declare() was called */
+    bool config_valid;     /* configuration matches the declared schema */
+    bool missing_settings; /* a required setting is missing */
     /* The main chunk or the last load has failed because of the settings, whatever the values of
      * the secrets are. */
     bool has_rejected_settings;
@@ -122,7 +125,9 @@ struct app {
 
     /* The main chunk. */
     enum app_state state;
-    bool main_ended;   /* its task has finished */
+    bool main_ended; /* its task has finished */
+    /* The module that require could not find, if that has caused the latest error, or "". */
+    char missing_module[SCRIPT_MODULE_NAME_MAX];
     char *failure;     /* APP_FAILED: the error */
     char *traceback;   /* APP_FAILED: stack trace; may be NULL */
     bool is_exhausted; /* APP_FAILED: see app_mark_exhausted() */

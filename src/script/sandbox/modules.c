@@ -17,8 +17,6 @@
 #include "script/sandbox/openresty.h"
 #include "script/sandbox/sandbox.h"
 
-#define REQUIRE_KEY "moonkeeper.require"
-
 void modules_require(lua_State *L, const char *name)
 {
     lua_getfield(L, LUA_REGISTRYINDEX, REQUIRE_KEY);

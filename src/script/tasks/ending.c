@@ -2,6 +2,7 @@
 
 #include <lauxlib.h>
 
+#include "base/text.h"
 #include "script/core/hook_lists.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
@@ -25,6 +26,25 @@ static bool has_earlier_error(const struct task *task)
             task_is_in_deferred(task));
 }
 
+/* Sets app->missing_module from a message handler. The errors of a searcher or a module have
+ * frames of their own, so require itself raises only if it has found nothing. Stack: [-0, +0]. */
+static void record_missing_module(lua_State *L, struct app *app)
+{
+    const int top = lua_gettop(L);
+    lua_Debug raiser;
+    app->missing_module[0] = 0;
+    if (lua_getstack(L, 1, &raiser) == 0) {
+        return;
+    }
+    lua_getinfo(L, "f", &raiser);
+    lua_getfield(L, LUA_REGISTRYINDEX, REQUIRE_KEY);
+    if (lua_rawequal(L, -1, -2) && lua_getlocal(L, &raiser, 1) != NULL &&
+        lua_type(L, -1) == LUA_TSTRING) {
+        text_copy(app->missing_module, sizeof app->missing_module, lua_tostring(L, -1));
+    }
+    lua_settop(L, top);
+}
+
 /* Message handler. Saves the traceback and the line of the task's first error, and reports the
  * errors that cannot wait for the end of the task. Returns the error unchanged. */
 static int on_error(lua_State *L)
@@ -46,6 +66,9 @@ static int on_error(lua_State *L)
         /* A task that a descendant has failed keeps the line of that descendant. */
         if (task->ending.fault != FAULT_DESCENDANT) {
             task_info_locate_task(task, &task->failed_at);
+            if (!is_cancellation && task->app->state == APP_STARTING) {
+                record_missing_module(L, task->app);
+            }
         }
         failure_before_unwind(L, task, 1);
     } else if (!is_cancellation && !failure_is_superseded(task)) {

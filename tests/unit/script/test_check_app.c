@@ -108,6 +108,25 @@ static void missing_settings_are_reported_as_incomplete(void **state)
     }
 }
 
+static void missing_module_is_named_only_if_it_causes_the_error(void **state)
+{
+    (void)state;
+    static const char *const cases[][2] = {
+        {"require 'no.such'", "no.such"},
+        {"package.preload.a = function() require 'no.such' end require 'a'", "no.such"},
+        {"package.preload.a = function() error 'no' end require 'a'", ""},
+        {"pcall(require, 'no.such') error 'no'", ""},
+        {"error \"module 'no.such' not found:\"", ""},
+        {"require {}", ""},
+    };
+    for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
+        struct script_check_result c;
+        assert_int_equal(check(cases[i][0], (struct bytes){0}, &c), ERR_INVALID);
+        assert_string_equal(c.missing_module, cases[i][1]);
+        script_check_result_close(&c);
+    }
+}
+
 /* Each script would raise an error if its call returned. */
 static void external_calls_block_forever(void **state)
 {
@@ -175,6 +194,7 @@ int main(void)
         cmocka_unit_test(declare_failure_is_a_config_error),
         cmocka_unit_test(other_failures_are_script_errors),
         cmocka_unit_test(missing_settings_are_reported_as_incomplete),
+        cmocka_unit_test(missing_module_is_named_only_if_it_causes_the_error),
         cmocka_unit_test(external_calls_block_forever),
         cmocka_unit_test(accounts_are_assumed_to_be_allowed),
         cmocka_unit_test(hooks_timers_and_tasks_are_not_run),

@@ -76,6 +76,7 @@ end
 ---@field error string? The first error in the bundle.
 ---@field violates_schema boolean? True if mk.config.declare has raised that error.
 ---@field uncertain_error string? An error that a placeholder may have caused.
+---@field missing_module string? The module whose absence has caused `uncertain_error`.
 
 -- Checks the state machines of a bundle, and then the app itself. find_error() describes the
 -- parameters.
@@ -101,7 +102,12 @@ local function lint_bundle(name, app, config, unchecked, environment)
   end
   -- The main chunk may have failed on a placeholder, so only the errors in its source are certain.
   local source_error = cli.lint_app(name, app.path, app.files)
-  return { error = source_error, violates_schema = false, uncertain_error = message }
+  return {
+    error = source_error,
+    violates_schema = false,
+    uncertain_error = message,
+    missing_module = cause.missing_module,
+  }
 end
 
 --- Returns the first error in a bundle that no placeholder can have caused, or nil.
@@ -112,11 +118,11 @@ function check.find_error(name, app, config, unchecked, environment)
   return lint_bundle(name, app, config, unchecked, environment).error
 end
 
--- Returns true if the error concerns an absent module whose name is a literal, and so not a
+-- Returns true if the app requires this absent module by a literal name, and so not by a
 -- placeholder.
-local function is_missing_module_error(name, app, message)
+local function is_required_literally(name, app, module)
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
-    if message:find(("module '%s' not found:"):format(call.module), 1, true) then
+    if call.module == module then
       return true
     end
   end
@@ -138,7 +144,7 @@ function check.judge(name, app)
   local message = findings.error
   local uncertain_error = findings.uncertain_error
   if uncertain_error and not message then
-    if is_missing_module_error(name, app, uncertain_error) then
+    if is_required_literally(name, app, findings.missing_module) then
       message = uncertain_error
     else
       cli.note(
