@@ -236,7 +236,8 @@ function core.end_span(...) end
 ---@return any ...
 function core.error(...) end
 
--- event_name_error(name) -> error message, or nil if the name is valid (src/script/api/hook.c)
+-- event_name_error(name) -> error message, or nil if the name is valid; a similar name | nil
+-- (src/script/api/hook.c)
 ---@return any ...
 function core.event_name_error(...) end
 

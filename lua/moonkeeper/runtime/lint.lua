@@ -135,8 +135,8 @@ local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported
 -- only if it resembles a known name.
-local function report_mistake(at, message)
-  if protected_calls == 0 or message:find "did you mean" then
+local function report_mistake(at, message, nearest)
+  if protected_calls == 0 or nearest then
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
 end
@@ -154,7 +154,8 @@ local function index_module(value, name, at)
     return value.part[name]
   end)
   if not ok then
-    report_mistake(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+    local nearest = names.nearest(name, names.sorted_keys(value.part))
+    report_mistake(at, tostring(found):gsub("^[^ ]*:%d+: ", ""), nearest)
     return nil
   end
   local path = value.path .. "." .. name
@@ -177,9 +178,11 @@ local function index_object(class, name, at)
     end
   end
   table.sort(methods)
+  local nearest = names.nearest(name, methods)
   report_mistake(
     at,
-    ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods))
+    ("unknown method %s; %s"):format(path, names.suggest(nearest, methods)),
+    nearest
   )
 end
 
@@ -203,9 +206,9 @@ local function check_options(path, keys, known)
     local word = key.value.string
     local is_exempt = undocumented[key.name] or assigned.fields[key.name]
     if is_suspect_option(known[key.name], word) and not is_exempt then
-      local message = names.option_error({ [key.name] = word or true }, known)
+      local message, nearest = names.option_error({ [key.name] = word or true }, known)
       if message then
-        report_mistake(key.at, path .. ": " .. message)
+        report_mistake(key.at, path .. ": " .. message, nearest)
       end
     end
   end
@@ -397,9 +400,9 @@ end
 local function check_arguments(callee, signature, arguments)
   local event = arguments[signature.event]
   if event and event.string then
-    local message = core.event_name_error(event.string)
+    local message, nearest = core.event_name_error(event.string)
     if message then
-      report_mistake(event.at, message)
+      report_mistake(event.at, message, nearest)
     end
   end
   for position, known in pairs(signature.options or {}) do

@@ -82,8 +82,8 @@ function names.is_one_of(word, words)
   return false
 end
 
--- Returns an error message if the options are invalid, or nil. `known` maps each option to a type
--- name, a list of allowed strings, or true to accept any value.
+-- Returns an error message if the options are invalid, and the name that it suggests, if any.
+-- `known` maps each option to a type name, a list of allowed strings, or true to accept any value.
 function names.option_error(opts, known)
   if opts == nil then
     return nil
@@ -100,13 +100,14 @@ function names.option_error(opts, known)
     end
     if not expected then
       local all = names.sorted_keys(known)
-      local hint = names.suggest(names.nearest(tostring(name), all), all)
-      return ("unknown option '%s'; %s"):format(tostring(name), hint)
+      local nearest = names.nearest(tostring(name), all)
+      return ("unknown option '%s'; %s"):format(tostring(name), names.suggest(nearest, all)),
+        nearest
     elseif expected ~= true and type(value) ~= expected then
       return ("%s must be a %s, got %s"):format(name, expected, type(value))
     elseif words and not names.is_one_of(value, words) then
-      local hint = names.suggest(names.nearest(value, words), words)
-      return ("invalid %s = '%s'; %s"):format(name, value, hint)
+      local nearest = names.nearest(value, words)
+      return ("invalid %s = '%s'; %s"):format(name, value, names.suggest(nearest, words)), nearest
     end
   end
 end

@@ -135,8 +135,9 @@ void api_check_options(lua_State *L, int index, const char *const *known)
 
 /* ---- registration ---------------------------------------------------------------------------- */
 
-/* Pushes an error message if the event name is invalid, otherwise nil. */
-static void push_event_name_error(lua_State *L, const char *event)
+/* Pushes an error message if the event name is invalid, otherwise nil. Returns the name that
+ * the message suggests, or NULL. */
+static const char *push_event_name_error(lua_State *L, const char *event)
 {
     const char *names[EVENT_KINDS_MAX + 1];
     size_t count = 0;
@@ -147,7 +148,7 @@ static void push_event_name_error(lua_State *L, const char *event)
     names[count] = NULL;
     if (is_custom_event(event) || is_listed(event, names)) {
         lua_pushnil(L);
-        return;
+        return NULL;
     }
     const char *suggestion = nearest_name(event, names, count);
     lua_pushfstring(L,
@@ -155,13 +156,14 @@ static void push_event_name_error(lua_State *L, const char *event)
                         ? "unknown event '%s'; did you mean '%s'?"
                         : "unknown event '%s' (custom event names must contain a '.')",
                     event, suggestion);
+    return suggestion;
 }
 
-/* event_name_error(name) -> error message, or nil if the name is valid */
+/* event_name_error(name) -> error message, or nil if the name is valid; a similar name | nil */
 static int core_event_name_error(lua_State *L)
 {
-    push_event_name_error(L, luaL_checkstring(L, 1));
-    return 1;
+    lua_pushstring(L, push_event_name_error(L, luaL_checkstring(L, 1)));
+    return 2;
 }
 
 static const char *check_event(lua_State *L, int index)
