@@ -6,19 +6,9 @@
 
 #include "auth/actions.h"
 #include "auth/permissions.h"
+#include "base/match.h"
 
 #define CONTROL_PREFIX "mk.control/"
-
-static inline bool has_prefix(struct bytes text, struct bytes prefix)
-{
-    return prefix.size == 0 ||
-           (text.size >= prefix.size && memcmp(text.data, prefix.data, prefix.size) == 0);
-}
-
-static inline bool starts_with(struct bytes text, const char *prefix)
-{
-    return has_prefix(text, bytes_of_string(prefix));
-}
 
 /* Returns true if the key belongs to a bundled script or has a protected prefix. */
 bool key_is_protected(const struct user *u, struct bytes key);

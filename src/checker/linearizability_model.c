@@ -10,6 +10,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/match.h"
 #include "checker/linearizability_internal.h"
 #include "checker/linearizability_list.h"
 
@@ -53,11 +54,6 @@ static struct bytes value_of(const struct register_part *p, uint32_t number)
 {
     struct bytes v = history_value(p->history, number);
     return v.data == NULL && p->nil_is_empty ? bytes_of("", 0) : v;
-}
-
-static bool begins_with(struct bytes v, struct bytes prefix)
-{
-    return v.size >= prefix.size && memcmp(v.data, prefix.data, prefix.size) == 0;
 }
 
 /* Returns the state for the first `size` bytes of an observed value. A state other than LIN_DEAD
@@ -535,7 +531,7 @@ static bool has_unreachable_value(const struct register_part *p, lin_state state
 /* Returns true if appends can turn the state into the observed value. */
 static bool is_prefix_state(const struct register_part *p, lin_state state, uint32_t observed)
 {
-    return state != LIN_DEAD && begins_with(p->observed[observed], bytes_of_state(p, state));
+    return state != LIN_DEAD && has_prefix(p->observed[observed], bytes_of_state(p, state));
 }
 
 /* Implements is_dead_end() for a partition with appends. Until the next write, the value can only

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "base/assert.h"
+#include "base/match.h"
 #include "base/nearest.h"
 #include "cli/cli.h"
 #include "cli/client/credentials.h"
@@ -72,16 +73,6 @@ const char *cli_getenv(const char *key)
 static const char *const flags_without_variable[] = {"fence", "http",     "lock",
                                                      "node",  "watchdog", NULL};
 
-static bool is_listed(const char *const *names, const struct flag *f)
-{
-    for (const char *const *name = names; name != NULL && *name != NULL; name++) {
-        if (strcmp(*name, f->name) == 0) {
-            return true;
-        }
-    }
-    return false;
-}
-
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
     const bool is_hidden = f->help == NULL, takes_value = f->value != NULL;
@@ -89,7 +80,7 @@ static bool ignores_environment(const struct cli *cli, const struct flag *f)
         return true;
     }
     /* MOONKEEPER_CONFIG names the configuration of a node, not the settings of an app. */
-    return is_listed(flags_without_variable, f) ||
+    return is_one_of(bytes_of_string(f->name), flags_without_variable) ||
            (strcmp(f->name, "config") == 0 &&
             strncmp(cli->subcommand, "apps ", strlen("apps ")) == 0);
 }
@@ -167,7 +158,7 @@ static int set_flag(struct parser *p, const struct flag *f, const char *value)
         return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
     }
     bool *is_given = &p->is_given[f - p->flags];
-    if (value != NULL && *is_given && !is_listed(p->usage->repeatable, f)) {
+    if (value != NULL && *is_given && !is_one_of(bytes_of_string(f->name), p->usage->repeatable)) {
         return cli_usage_error(p->cli, "--%s takes one value and cannot be repeated", f->name);
     }
     *is_given = true;

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/match.h"
 #include "base/min.h"
 #include "machine/machine.h"
 #include "machine/st_inline.h"
@@ -456,16 +457,11 @@ enum err st_tree_set(struct st_tree *t, struct st_table_ref *table, const struct
 
 /* ---- reading ------------------------------------------------------------------------------- */
 
-static bool begins_with(struct bytes key, struct bytes prefix)
-{
-    return key.size >= prefix.size && memcmp(key.data, prefix.data, prefix.size) == 0;
-}
-
 /* Decodes the key at the cursor. Returns false if the cursor is outside the table. */
 static bool read_element_key(struct st_tree *t, const struct state_cursor *c, struct bytes table,
                              struct value_key *key)
 {
-    if (!begins_with(c->key, table) || c->key.size == table.size) {
+    if (!has_prefix(c->key, table) || c->key.size == table.size) {
         return false;
     }
     struct bytes rest = bytes_of(c->key.data + table.size, c->key.size - table.size);
@@ -760,12 +756,12 @@ void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struc
     struct buffer entries = {0};
     uint32_t count = 0;
     struct state_cursor c;
-    bool more = state_seek(&c, t->state, current_path(t)) && begins_with(c.key, root);
+    bool more = state_seek(&c, t->state, current_path(t)) && has_prefix(c.key, root);
     /* A large entry is alone on its page, so that no page is much larger than one entry. */
     while (more && (count == 0 || entries.size + c.value.size < DUMP_PAGE_BYTES)) {
         dump_entry(t, &c, &entries);
         count++;
-        more = state_next(&c) && begins_with(c.key, root);
+        more = state_next(&c) && has_prefix(c.key, root);
     }
     write_text(out, "entries");
     write_array(out, count);

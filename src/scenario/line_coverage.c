@@ -10,6 +10,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/match.h"
 #include "lua/embed.h"
 #include "machine/sandbox/bytecode.h"
 #include "scenario/file.h"
@@ -17,19 +18,14 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-static bool has_prefix(const char *text, const char *prefix)
-{
-    return strncmp(text, prefix, strlen(prefix)) == 0;
-}
-
 /* ---- collection ------------------------------------------------------------------------------ */
 
 static void add_builtin_files(struct coverage *c)
 {
     for (const struct embedded_file *file = embedded_files; file->name != NULL; file++) {
         /* The command line and the test framework do not run on nodes. */
-        if (!has_prefix(file->name, "moonkeeper/cli/") &&
-            !has_prefix(file->name, "moonkeeper/test")) {
+        if (!string_starts_with(file->name, "moonkeeper/cli/") &&
+            !string_starts_with(file->name, "moonkeeper/test")) {
             struct buffer path = {0};
             buffer_add_format(&path, "lua/%s", file->name);
             coverage_add(c, buffer_text(&path), true, bytes_of(file->data, file->size));
@@ -49,7 +45,8 @@ struct coverage *line_coverage_begin(enum line_coverage_scope scope)
 
 static bool is_third_party(const struct coverage_file *file)
 {
-    return has_prefix(file->path, "lua_modules/") || strstr(file->path, "/lua_modules/") != NULL;
+    return string_starts_with(file->path, "lua_modules/") ||
+           strstr(file->path, "/lua_modules/") != NULL;
 }
 
 void line_coverage_finish_take(struct coverage *c, struct buffer *out)
@@ -172,7 +169,7 @@ static struct totals count_lines(const struct listing *l)
 static const char *short_path(const struct coverage_file *file)
 {
     char directory[PATH_MAX];
-    if (getcwd(directory, sizeof directory) != NULL && has_prefix(file->path, directory) &&
+    if (getcwd(directory, sizeof directory) != NULL && string_starts_with(file->path, directory) &&
         file->path[strlen(directory)] == '/') {
         return file->path + strlen(directory) + 1;
     }

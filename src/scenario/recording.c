@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "base/match.h"
 #include "base/min.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -103,14 +104,6 @@ static void write_list(struct buffer *out, const char *key, struct bytes values)
 }
 
 /* ---- requests of the test -------------------------------------------------------------------- */
-
-static bool is_one_of(struct bytes text, const char *const *names)
-{
-    while (*names != NULL && !bytes_is(text, *names)) {
-        names++;
-    }
-    return *names != NULL;
-}
 
 /* Returns true for a node_call whose RPC method changes the cluster. The parameters are
  * [cluster, node, method, params]. */

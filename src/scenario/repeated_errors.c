@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/match.h"
 
 /* A timeline truncates long lines, so two repetitions of an error can end at different points if
  * their numbers differ in length. KEY_BYTES is small enough for a key to end before either
@@ -20,11 +21,6 @@ struct line {
     const char *last_repeat; /* text of the last of those */
 };
 
-static bool starts_with(const char *text, const char *prefix)
-{
-    return strncmp(text, prefix, strlen(prefix)) == 0;
-}
-
 /* Skips a word and the spaces around it. */
 static const char *skip_word(const char *text)
 {
@@ -37,17 +33,19 @@ static const char *skip_word(const char *text)
 static void set_key(struct line *line)
 {
     const char *at = skip_word(skip_word(line->text)); /* the time and the node */
-    const bool is_error = starts_with(at, "script: error ") || starts_with(at, "script: warn ") ||
-                          starts_with(at, "error "); /* on a real node */
+    const bool is_error = string_starts_with(at, "script: error ") ||
+                          string_starts_with(at, "script: warn ") ||
+                          string_starts_with(at, "error "); /* on a real node */
     if (!is_error) {
         return;
     }
     /* True if the last character other than a digit was the colon of ".lua:". */
     bool is_source_line = false;
     size_t size = 0;
-    for (; *at != 0 && size < KEY_BYTES - 1 && !starts_with(at, traceback_field); at++) {
+    for (; *at != 0 && size < KEY_BYTES - 1 && !string_starts_with(at, traceback_field); at++) {
         if (!isdigit((unsigned char)*at)) {
-            is_source_line = size >= strlen(".lua") && starts_with(at - strlen(".lua"), ".lua:");
+            is_source_line =
+                size >= strlen(".lua") && string_starts_with(at - strlen(".lua"), ".lua:");
         } else if (!is_source_line) {
             continue;
         }
@@ -70,7 +68,7 @@ static struct line *find_error(struct line *lines, size_t count, const char *key
 static const char *add_frames(const char *at, struct buffer *out)
 {
     while (*at != 0 && *at != '"') {
-        if (starts_with(at, "\\n\\t")) {
+        if (string_starts_with(at, "\\n\\t")) {
             buffer_add_format(out, "\n%*s", INDENT, "");
             at += strlen("\\n\\t");
             continue;

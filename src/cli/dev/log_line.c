@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/match.h"
 #include "cli/output.h"
 #include "lua/json.h"
 
@@ -114,22 +115,12 @@ static void print_value(struct field *field, FILE *out)
     output_text(out, buffer_bytes(plain ? &field->text : &field->json));
 }
 
-/* Searches a NULL-terminated list, which may itself be NULL. */
-static bool is_one_of(const char *key, const char *const *names)
-{
-    for (; names != NULL && *names != NULL; names++) {
-        if (strcmp(key, *names) == 0) {
-            return true;
-        }
-    }
-    return false;
-}
-
 bool log_line_is_notable(const struct log_line *line, const char *const *messages)
 {
     static const char *const levels[] = {"warn", "error", NULL};
-    return find_field(line, "app") != NULL || is_one_of(log_line_text(line, "level"), levels) ||
-           is_one_of(log_line_text(line, "msg"), messages);
+    return find_field(line, "app") != NULL ||
+           is_one_of(bytes_of_string(log_line_text(line, "level")), levels) ||
+           is_one_of(bytes_of_string(log_line_text(line, "msg")), messages);
 }
 
 /* Prints one indented line per stack frame of a Lua traceback, in which frames start with a tab.
@@ -183,7 +174,7 @@ void log_line_print(const struct log_line *line, const char *node, const char *n
     output_text(out, buffer_bytes(&find_field(line, "msg")->text));
     for (uint32_t i = 0; i < line->count; i++) {
         const char *key = buffer_text(&line->fields[i].key);
-        if (!is_one_of(key, placed) && !is_one_of(key, omitted)) {
+        if (!is_one_of(bytes_of_string(key), placed) && !is_one_of(bytes_of_string(key), omitted)) {
             fprintf(out, " %s", dim);
             output_text(out, bytes_of_string(key));
             fprintf(out, "=%s", off);

@@ -2,17 +2,14 @@
 
 #include <string.h>
 
+#include "base/match.h"
+
 enum {
     PROBE_INTERVAL_US = 400000,
     PROBE_TIMEOUT_US = 1000000,
     UNREADY_TIMEOUT_US = 1500000, /* time after which an unready node is avoided */
     READ_BYTES = 32 * 1024,
 };
-
-static bool starts_with(struct bytes data, const char *text)
-{
-    return data.size >= strlen(text) && memcmp(data.data, text, strlen(text)) == 0;
-}
 
 bool is_unavailable_response(struct bytes data)
 {

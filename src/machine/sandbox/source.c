@@ -3,6 +3,7 @@
 #include <stdbool.h>
 #include <string.h>
 
+#include "base/match.h"
 #include "machine/sandbox/operands.h"
 
 /* The compiler scans a list for each jump and all enclosing functions for each name. These limits
@@ -145,17 +146,6 @@ static void skip_blanks(struct scan *s)
             return;
         }
     }
-}
-
-/* words ends with NULL. Comparing the first byte avoids most of the full comparisons. */
-static bool is_one_of(struct bytes name, const char *const *words)
-{
-    for (size_t i = 0; words[i] != NULL; i++) {
-        if (name.data[0] == (uint8_t)words[i][0] && bytes_is(name, words[i])) {
-            return true;
-        }
-    }
-    return false;
 }
 
 /* Counts the jump or block that a word stands for, and enforces the limits on both. */

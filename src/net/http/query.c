@@ -6,6 +6,7 @@
 #include <event2/keyvalq_struct.h>
 #include <sys/queue.h>
 
+#include "base/match.h"
 #include "net/http/server.h"
 
 bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity)
@@ -21,14 +22,6 @@ bool http_query(const struct http_request *request, const char *key, char *out, 
     }
     evhttp_clear_headers(&pairs);
     return fits;
-}
-
-static bool is_one_of(const char *name, const char *const *known)
-{
-    while (*known != NULL && strcmp(*known, name) != 0) {
-        known++;
-    }
-    return *known != NULL;
 }
 
 static bool is_repetition(const struct evkeyvalq *pairs, const struct evkeyval *pair)
@@ -56,7 +49,7 @@ bool http_query_find_invalid(const struct http_request *request, const char *con
     }
     bool invalid = false;
     TAILQ_FOREACH (pair, &pairs, next) {
-        if (!is_one_of(pair->key, known) || is_repetition(&pairs, pair)) {
+        if (!is_one_of(bytes_of_string(pair->key), known) || is_repetition(&pairs, pair)) {
             invalid = true;
             snprintf(name, capacity, "%s", pair->key);
             break;

@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/match.h"
 #include "net/tls/internal.h"
 
 /* OpenSSL 3.2 introduced this option, and earlier releases ignore its bit. It must be set with any
@@ -98,11 +99,6 @@ static struct input take_der(struct input *in, uint8_t tag)
     return length < DER_LONG_LENGTH ? take(in, length) : take_vector(in, length - DER_LONG_LENGTH);
 }
 
-static bool starts_with(struct input in, struct bytes prefix)
-{
-    return in.left >= prefix.size && memcmp(in.at, prefix.data, prefix.size) == 0;
-}
-
 /* Verifying a signature takes time in proportion to the size of the exponent. */
 static bool is_cheap_rsa_key(struct input bits)
 {
@@ -140,7 +136,7 @@ static bool is_cheap_key(struct input key)
     const struct input algorithm = take_der(&key, DER_SEQUENCE),
                        bits = take_der(&key, DER_BIT_STRING);
     for (size_t i = 0; i < sizeof allowed / sizeof *allowed && !key.has_failed; i++) {
-        if (starts_with(algorithm, allowed[i].algorithm)) {
+        if (has_prefix(bytes_of(algorithm.at, algorithm.left), allowed[i].algorithm)) {
             return !allowed[i].is_rsa || is_cheap_rsa_key(bits);
         }
     }

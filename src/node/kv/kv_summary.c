@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/match.h"
 #include "base/min.h"
 #include "wire/writer.h"
 
@@ -13,12 +14,6 @@ struct summary_item {
     uint8_t size;
     uint8_t key[];
 };
-
-static bool has_prefix(struct bytes key, struct bytes prefix)
-{
-    return prefix.size == 0 ||
-           (key.size >= prefix.size && memcmp(key.data, prefix.data, prefix.size) == 0);
-}
 
 bool kv_keys_contain(const struct kv_keys *keys, struct bytes key)
 {

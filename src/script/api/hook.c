@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/match.h"
 #include "base/min.h"
 #include "base/nearest.h"
 #include "base/text.h"
@@ -102,16 +103,6 @@ static size_t count_names(const char *const *names)
     return count;
 }
 
-static bool is_listed(const char *name, const char *const *names)
-{
-    for (size_t i = 0; names[i] != NULL; i++) {
-        if (strcmp(names[i], name) == 0) {
-            return true;
-        }
-    }
-    return false;
-}
-
 /* Rejects unknown options so that typos are not silently ignored. */
 void api_check_options(lua_State *L, int index, const char *const *known)
 {
@@ -122,7 +113,7 @@ void api_check_options(lua_State *L, int index, const char *const *known)
     lua_pushnil(L);
     while (lua_next(L, index) != 0) {
         const char *key = lua_type(L, -2) == LUA_TSTRING ? lua_tostring(L, -2) : "?";
-        if (!is_listed(key, known)) {
+        if (!is_one_of(bytes_of_string(key), known)) {
             const char *suggestion = nearest_name(key, known, count_names(known));
             luaL_error(L,
                        suggestion != NULL ? "unknown option '%s'; did you mean '%s'?"
@@ -146,7 +137,7 @@ static const char *push_event_name_error(lua_State *L, const char *event)
         names[count] = event_kinds[count].name;
     }
     names[count] = NULL;
-    if (is_custom_event(event) || is_listed(event, names)) {
+    if (is_custom_event(event) || is_one_of(bytes_of_string(event), names)) {
         lua_pushnil(L);
         return NULL;
     }
@@ -317,7 +308,8 @@ static int core_on(lua_State *L)
     static const char *const after_leader_work[] = {"step_down", "leader_lost", "shutdown", NULL};
     struct task *work = task_find_enclosing(thread_app(L)->host->current, TRAIT_OWNS_HOOKS);
     const char *event = luaL_checkstring(L, 1);
-    if (work != NULL && work->role == TASK_LEAD && is_listed(event, after_leader_work)) {
+    if (work != NULL && work->role == TASK_LEAD &&
+        is_one_of(bytes_of_string(event), after_leader_work)) {
         return luaL_error(L,
                           "cannot register a hook for %s inside leader-only work, which ends "
                           "before that event; use mk.exec.defer or mk.task.defer",

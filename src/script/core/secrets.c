@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/match.h"
 
 #define CUT_MARK "..."
 
@@ -101,11 +102,6 @@ void secrets_free(struct secrets *set)
 }
 
 /* ---- matching -------------------------------------------------------------------------------- */
-
-static bool starts_with(struct bytes text, const char *prefix)
-{
-    return text.size >= strlen(prefix) && memcmp(text.data, prefix, strlen(prefix)) == 0;
-}
 
 struct escape {
     uint8_t byte;
