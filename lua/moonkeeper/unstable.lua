@@ -16,6 +16,7 @@ local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local private_output = require "moonkeeper.util.private_output"
 local program = require "moonkeeper.work.program"
+local starts_with = require "moonkeeper.util.starts_with"
 local successors = require "moonkeeper.util.successors"
 local trial = require "moonkeeper.api.health.trial"
 
@@ -23,6 +24,7 @@ local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary 
 
 local unstable = {
   sorted_keys = names.sorted_keys,
+  starts_with = starts_with,
   callback = { retrier = callback.retrier },
   checked_file = checked_file,
   cluster = { median_wall_ms = core.median_wall_ms, clock_dispute = core.clock_dispute },

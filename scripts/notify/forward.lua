@@ -7,6 +7,8 @@
 local mk = require "moonkeeper"
 local receiver = require "notify.receiver"
 
+local starts_with = mk.unstable.starts_with
+
 local forward = {}
 
 -- Returns a change as the receiver gets it. A key or value that JSON cannot represent is encoded
@@ -104,17 +106,15 @@ function Forwarder:deliver(changes, lead)
   end
 end
 
-local function starts_with(text, prefix)
-  return text:sub(1, #prefix) == prefix
-end
-
 -- Subscribes to the prefixes in settings.forward.
 function forward.start(settings, dead_letters)
   local own = settings.prefix .. "/"
   -- The app's own writes would be forwarded, and each rejection would cause another event.
   for i, rule in ipairs(settings.forward) do
     if starts_with(own, rule.prefix) or starts_with(rule.prefix, own) then
-      mk.unstable.config.reject(("forward[%d].prefix must not overlap %s, which notify uses"):format(i, own))
+      mk.unstable.config.reject(
+        ("forward[%d].prefix must not overlap %s, which notify uses"):format(i, own)
+      )
     end
   end
   for _, rule in ipairs(settings.forward) do

@@ -3,6 +3,7 @@ local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
 local siblings = require "moonkeeper.cli.kv.siblings"
+local starts_with = require "moonkeeper.util.starts_with"
 local transfer = require "moonkeeper.cli.kv.transfer"
 
 -- The state machine enforces these two limits.
@@ -109,10 +110,6 @@ local function set(args, flags)
   local result = cli.decode(cli.check(cli.request_machine("propose", "kv", "set", change, options)))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
-end
-
-local function starts_with(text, prefix)
-  return text:sub(1, #prefix) == prefix
 end
 
 -- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events

@@ -2,6 +2,7 @@
 local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
 local mocks = require "moonkeeper.test.mocks"
+local starts_with = require "moonkeeper.util.starts_with"
 
 local HTTP_ERROR_MIN = 400
 
@@ -74,16 +75,12 @@ function runs.describe(run)
   )
 end
 
-local function has_prefix(text, prefix)
-  return text:sub(1, #prefix) == prefix
-end
-
 -- Returns true if a server could receive a request whose URL begins with `url`. Servers are defined
 -- by a prefix too, so either text may be the longer one.
 local function has_server(c, url)
   for prefix, mock in pairs(c.mocks) do
     if mock.kind == "http" then
-      if has_prefix(url, prefix) or has_prefix(prefix, url) then
+      if starts_with(url, prefix) or starts_with(prefix, url) then
         return true
       end
     end
@@ -101,7 +98,7 @@ function requests.list(c, method, opts)
   local found = {}
   for _, request in ipairs(c:http_requests()) do
     local is_rejected = request.status and request.status >= HTTP_ERROR_MIN
-    if has_prefix(request.url, opts.url) and request.served and not is_rejected then
+    if starts_with(request.url, opts.url) and request.served and not is_rejected then
       found[#found + 1] = request
     end
   end

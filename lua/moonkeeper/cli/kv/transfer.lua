@@ -5,6 +5,7 @@ local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local file = require "moonkeeper.cli.kv.file"
 local mk = require "moonkeeper"
 local siblings = require "moonkeeper.cli.kv.siblings"
+local starts_with = require "moonkeeper.util.starts_with"
 
 -- The state machine enforces these two limits.
 local KEY_BYTES_MAX = 1024
@@ -23,10 +24,6 @@ local UNRESERVED_OWN_PREFIXES = { "request/named/", "request/stored/" }
 ---@field bytes integer Encoded size of the operation.
 
 local transfer = {}
-
-local function starts_with(text, prefix)
-  return text:sub(1, #prefix) == prefix
-end
 
 -- Returns UNRESERVED_OWN_PREFIXES, and the prefixes that the running bundled scripts publish in the
 -- node's status. A user who may not read the status gets only the former.
