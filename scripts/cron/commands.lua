@@ -5,6 +5,7 @@
 -- cron.catalog.
 local catalog = require "cron.catalog"
 local cli = require "moonkeeper.cli"
+local format_duration = require "moonkeeper.util.format_duration"
 local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
 local simulate = require "cron.simulate"
@@ -184,7 +185,7 @@ local function describe_duration(run)
   if not duration_ms or duration_ms < 0 then
     return EMPTY_CELL
   end
-  return ("%.1f s"):format(duration_ms / 1000)
+  return format_duration(duration_ms)
 end
 
 -- Returns the run whose finished attempt started last, or an empty table.

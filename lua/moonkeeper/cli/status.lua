@@ -3,6 +3,7 @@
 -- set, and the health problems. Nothing here needs a quorum. `cluster` is a survey.Cluster, and
 -- `kinds` lists the cron jobs and task kinds (Queue.summarize).
 local cli = require "moonkeeper.cli"
+local format_duration = require "moonkeeper.util.format_duration"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local operator_states = require "moonkeeper.cli.status.operator_states"
 local problems = require "moonkeeper.cli.problems"
@@ -77,17 +78,6 @@ local function find_peer(status, id)
 end
 
 -- ---- output formats -----------------------------------------------------------------------------
-
-local function format_duration(ms)
-  local seconds = ms // 1000
-  if seconds < 60 then
-    return ("%.1f s"):format(ms / 1000)
-  end
-  if seconds < 3600 then
-    return ("%d m %02d s"):format(seconds // 60, seconds % 60)
-  end
-  return ("%d h %02d m"):format(seconds // 3600, seconds // 60 % 60)
-end
 
 local function to_row(node, leader)
   local status = node.status

@@ -11,6 +11,7 @@
 -- The aimed faults are the faults that c:inject and c:explore cause.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
+local format_duration = require "moonkeeper.util.format_duration"
 local KINDS = require "moonkeeper.test.fault_kinds"
 
 -- The numbers of actions that are shown before and after a fault begins or is healed, and at the
@@ -51,14 +52,6 @@ local has_gap = false -- whether an action lies between `shown` and `recent`
 local actions_to_show = 0 -- number of further actions to show
 local notes = 0 -- number of notes in `shown`
 
-local function format_ms(ms)
-  if math.abs(ms) < 1000 then
-    return ("%d ms"):format(math.floor(ms))
-  end
-  local tenths = math.floor(ms) // 100
-  return ("%g s"):format(tenths / 10)
-end
-
 local function format_line(time_ms, text)
   return ("%8.3f  %s"):format(time_ms / 1000, text)
 end
@@ -67,7 +60,7 @@ end
 local function describe_moment(action, entry, delay_ms)
   local text = actions.describe_point(action)
   if delay_ms then
-    text = format_ms(delay_ms) .. " " .. text:gsub("^before", "after the call, before")
+    text = format_duration(delay_ms) .. " " .. text:gsub("^before", "after the call, before")
   end
   local is_node_obvious = action.node == entry.node.id and not entry.kind.hits_all
   if not is_node_obvious then
@@ -92,7 +85,7 @@ local function describe_fault(entry)
       kind.verb,
       actions.describe(action),
       actions.describe_location(action),
-      fault.for_ms and ", delay " .. format_ms(fault.for_ms) or ""
+      fault.for_ms and ", delay " .. format_duration(fault.for_ms) or ""
     )
   end
   local verb = kind.verb
@@ -104,13 +97,13 @@ local function describe_fault(entry)
     text = text .. " " .. (fault.mock or action.mock)
   end
   if fault.by_ms then
-    text = text .. " by " .. format_ms(fault.by_ms)
+    text = text .. " by " .. format_duration(fault.by_ms)
   end
   if action then
     text = text .. " " .. describe_moment(action, entry, fault.delay_ms)
   end
   if entry.healed_ms then
-    text = text .. ", for " .. format_ms(entry.healed_ms - entry.time_ms)
+    text = text .. ", for " .. format_duration(entry.healed_ms - entry.time_ms)
   end
   if entry.heal_action then
     text = text .. ", until " .. describe_moment(entry.heal_action, entry)

@@ -283,20 +283,20 @@ t.it("apps trace filters actions and states what is missing", function()
 $ apps trace app --lines=1
 > app_trace n1 app nil nil
 > app_trace n2 app nil nil
-2023-11-14T22:13:00.000Z n1 write   fenced      1.5ms  set a (index 7)                 v2 a:1 < a:9
-2023-11-14T22:13:15.000Z n1 write   ok          1.5ms  set c (index 7)                 v2 a:1 < a:9
+2023-11-14T22:13:00.000Z n1 write   fenced     1.5 ms  set a (index 7)                 v2 a:1 < a:9
+2023-11-14T22:13:15.000Z n1 write   ok         1.5 ms  set c (index 7)                 v2 a:1 < a:9
 ! n1 has discarded some of the most frequent actions up to 2023-11-14T22:12:50.000Z
 ! cannot inspect n2: timeout; its actions are missing
 ! earlier entries of the same source lines are hidden (1); use --until or -n 0
 exit 1
 $ apps trace app --node=n1 --since=15s --until=8s
 > app_trace n1 app nil nil
-2023-11-14T22:13:10.000Z n1 write   ok          1.5ms  set b (index 7)                 v2 a:1 < a:9
+2023-11-14T22:13:10.000Z n1 write   ok         1.5 ms  set b (index 7)                 v2 a:1 < a:9
 $ apps trace app --node=n1 --since=25s --failed --follow
 > app_trace n1 app nil nil
-2023-11-14T22:13:00.000Z n1 write   fenced      1.5ms  set a (index 7)                 v2 a:1 < a:9
+2023-11-14T22:13:00.000Z n1 write   fenced     1.5 ms  set a (index 7)                 v2 a:1 < a:9
 > app_trace n1 app 0 3
-2023-11-14T22:13:21.000Z n1 write   busy        1.5ms  set d (index 7)                 v2 a:1 < a:9
+2023-11-14T22:13:21.000Z n1 write   busy       1.5 ms  set d (index 7)                 v2 a:1 < a:9
 ! n1 started at 2023-11-14T22:13:20.000Z; any actions that it had not saved before are missing
 exit interrupted
 ]]

@@ -131,7 +131,7 @@ $ cron history report
 SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT
 11-14 22:13|ok<good>|1|n1|11-14 22:13|1.5 s|code 0
 11-14 22:13|timeout<bad>|0|n1|11-14 22:13|-<dim>|too slow
-11-14 22:13|ok<good>|0|n1|11-14 22:13|0.2 s|-
+11-14 22:13|ok<good>|0|n1|11-14 22:13|200 ms|-
 11-14 22:13|failed<bad>|0|n1|-<dim>|-<dim>|not found
 11-14 22:13|failed<bad>|0|n2|-<dim>|-<dim>|signal KILL
 11-14 22:13|missed<warn>|0|-|-<dim>|-<dim>|-

@@ -1,26 +1,11 @@
 -- moonkeeper apps tasks: lists the tasks and timers of apps.
 local cli = require "moonkeeper.cli"
+local format_duration = require "moonkeeper.util.format_duration"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 
-local UNITS = {
-  { suffix = "d", ms = 86400000 },
-  { suffix = "h", ms = 3600000 },
-  { suffix = "m", ms = 60000 },
-  { suffix = "s", ms = 1000 },
-}
-
--- Uses the largest unit that fits at least twice.
-local function format_duration(ms)
-  if type(ms) ~= "number" then
-    return "-"
-  end
-  for _, unit in ipairs(UNITS) do
-    if ms >= 2 * unit.ms then
-      return (ms // unit.ms) .. unit.suffix
-    end
-  end
-  return ms .. "ms"
+local function format_cell(ms)
+  return type(ms) == "number" and format_duration(ms) or "-"
 end
 
 -- Fetches an app's tasks from one member and appends them to `tasks`. Returns an error or nil.
@@ -70,10 +55,10 @@ local function to_row(task)
     math.type(task.parent) and task.parent or "-",
     is_spawned and task.kind or task.label,
     task.origin ~= "" and task.origin or "-",
-    format_duration(task.age_ms),
+    format_cell(task.age_ms),
     task.canceled and wait .. " (canceled)" or wait,
-    format_duration(task.wait_ms),
-    format_duration(task.due_ms),
+    format_cell(task.wait_ms),
+    format_cell(task.due_ms),
   }
 end
 

@@ -14,6 +14,7 @@
 -- and sorts them by time. The result is printed or, with --report, written as HTML. --follow
 -- repeats the poll.
 local cli = require "moonkeeper.cli"
+local format_duration = require "moonkeeper.util.format_duration"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"
@@ -70,10 +71,6 @@ local IS_NORMAL = { ok = true, sent = true, pending = true, canceled = true, ["e
 
 local function format_time(us)
   return ("%s.%03dZ"):format(os.date("!%Y-%m-%dT%H:%M:%S", us // 1000000), us // 1000 % 1000)
-end
-
-local function format_duration(us)
-  return us < 1000000 and ("%.1fms"):format(us / 1e3) or ("%.1fs"):format(us / 1e6)
 end
 
 local function add_note(reader, format, ...)
@@ -379,7 +376,7 @@ local function print_action(action)
     action.node,
     action.kind,
     action.outcome,
-    format_duration(action.duration_us),
+    format_duration(action.duration_us / 1000),
     describe(action)
   )
   if action.failed then
