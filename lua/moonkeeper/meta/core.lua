@@ -119,6 +119,10 @@ function core.check_results(...) end
 ---@return any ...
 function core.checkpoint(...) end
 
+-- civil_days(year, month, day) -> days since 1970-01-01 (src/script/api/cron.c)
+---@return any ...
+function core.civil_days(...) end
+
 -- claim_heap(): charges the task's allocations to its user until release_heap(), and waits if that
 -- user is at its limit. See tasks/heap_claims.h. (src/script/api/task_limits.c)
 ---@return any ...

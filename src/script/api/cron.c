@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 #include <string.h>
 
+#include "calendar/civil.h"
 #include "calendar/cron.h"
 #include "script/api/api.h"
 #include "script/core/host.h"
@@ -134,8 +135,21 @@ void api_cron_prepare(lua_State *L)
     lua_pop(L, 1);
 }
 
+/* civil_days(year, month, day) -> days since 1970-01-01 */
+static int core_civil_days(lua_State *L)
+{
+    const lua_Integer month = luaL_checkinteger(L, 2);
+    luaL_argcheck(L, month >= 1 && month <= 12, 2, "invalid month");
+    /* The casts keep the calculation from overflowing. */
+    lua_pushinteger(L, civil_days((int32_t)luaL_checkinteger(L, 1), (unsigned)month,
+                                  (int32_t)luaL_checkinteger(L, 3)));
+    return 1;
+}
+
 void api_cron_add(lua_State *L)
 {
+    lua_pushcfunction(L, core_civil_days);
+    lua_setfield(L, -2, "civil_days");
     lua_pushcfunction(L, core_schedule);
     lua_setfield(L, -2, "schedule");
 }

@@ -3,7 +3,6 @@ local core = require "moonkeeper.core"
 
 local RETRY_AFTER_MAX_S = 1 << 31
 local EPOCH_YEAR = 1970
-local EPOCH_DAY = 719469 -- January 1, 1970, if March 1 of the year 0 is day 1
 local MONTHS = {
   Jan = 1,
   Feb = 2,
@@ -18,20 +17,6 @@ local MONTHS = {
   Nov = 11,
   Dec = 12,
 }
-
-local function count_days_since_epoch(year, month, day)
-  -- Starting the year in March puts the leap day last.
-  if month < MONTHS.Mar then
-    year = year - 1
-  end
-  local months_since_march = (month - MONTHS.Mar) % 12
-  local leap_days = year // 4 - year // 100 + year // 400
-  -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
-  -- Adding 2 makes the division round to the right sums: 0 for March, 31 for April, 61 for May, 92
-  -- for June.
-  local days_before_month = (153 * months_since_march + 2) // 5
-  return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
-end
 
 -- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
 local function parse_date(text)
@@ -54,7 +39,7 @@ local function parse_date(text)
       year = year + 100
     end
   end
-  local days = count_days_since_epoch(year, month, day)
+  local days = core.civil_days(year, month, day)
   local seconds = ((days * 24 + hour) * 60 + minute) * 60 + second
   return math.tointeger(seconds * 1000)
 end
