@@ -51,7 +51,7 @@ local function new_sender(settings)
   local next_ms = 0
   return function(event, ended)
     local wait_ms = math.max(0, next_ms - mk.time.now_ms())
-    local pause_ms = settings.retry_ms
+    local failures = 0
     while not ended:wait(wait_ms) do
       local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, NO_TOKEN)
       if accepted then
@@ -60,8 +60,10 @@ local function new_sender(settings)
       if accepted or is_permanent then
         return accepted
       end
+      failures = failures + 1
+      local pause_ms =
+        mk.unstable.job.backoff_ms(settings.retry_ms, settings.retry_max_ms, failures)
       wait_ms = math.max(pause_ms, after_ms or 0)
-      pause_ms = math.min(pause_ms * 2, settings.retry_max_ms)
       mk.log.warn(
         "notify: delivery failed",
         { id = event.id, reason = reason, retry_in_ms = wait_ms }

@@ -1,13 +1,10 @@
 #include "guardian/backoff.h"
 
+#include "base/doubling.h"
+
 uint64_t backoff_next(uint64_t *delay_us, uint64_t uptime_us)
 {
-    if (uptime_us >= BACKOFF_RESET_US || *delay_us == 0) {
-        *delay_us = BACKOFF_MIN_US;
-    } else if (*delay_us > BACKOFF_MAX_US / 2) {
-        *delay_us = BACKOFF_MAX_US;
-    } else {
-        *delay_us *= 2;
-    }
+    const uint64_t previous_us = uptime_us >= BACKOFF_RESET_US ? 0 : *delay_us;
+    *delay_us = doubling_next_us(previous_us, BACKOFF_MIN_US, BACKOFF_MAX_US);
     return *delay_us;
 }

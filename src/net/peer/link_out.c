@@ -1,5 +1,6 @@
 /* Outbound peer connections. Each connection cycles through the waiting, resolving, connecting,
  * handshake and up states. */
+#include "base/doubling.h"
 #include "net/peer/links_internal.h"
 
 #include <errno.h>
@@ -118,7 +119,7 @@ static uint32_t advance_backoff(struct link_out *o)
     const struct links_options *options = &o->links->options;
     uint32_t max_us = options->backoff_max_ms * 1000;
     uint32_t wait_us = o->backoff_us == 0 ? options->backoff_min_ms * 1000 : o->backoff_us;
-    o->backoff_us = wait_us > max_us / 2 ? max_us : 2 * wait_us;
+    o->backoff_us = (uint32_t)doubling_next_us(wait_us, wait_us, max_us);
     return (uint32_t)rng_range(&o->links->rng, wait_us / 2, wait_us + 1);
 }
 

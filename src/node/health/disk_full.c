@@ -5,6 +5,7 @@
  * A leader with a full disk transfers leadership to a voter with free space. Because a failed
  * transfer can cost a term, the leader ignores brief shortages, backs off between attempts, and
  * transfers only if a reachable quorum has space. */
+#include "base/doubling.h"
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
@@ -134,7 +135,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
     }
     d->logged_no_target = false;
     d->last_target = to;
-    d->backoff_us = min_u64(max_u64(2 * d->backoff_us, BACKOFF_US_MIN), BACKOFF_US_MAX);
+    d->backoff_us = doubling_next_us(d->backoff_us, BACKOFF_US_MIN, BACKOFF_US_MAX);
     d->next_attempt_us = now_us + d->backoff_us;
     log_warn(n->ports.log, "log cannot grow; transferring leadership",
              log_text("to", members_name(n, to)));

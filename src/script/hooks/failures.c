@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/doubling.h"
 #include "base/min.h"
 #include "base/text.h"
 #include "script/hooks/hook.h"
@@ -13,7 +14,6 @@ enum {
     /* The delay before a call is repeated doubles from the first value to the second. */
     RETRY_MIN_US = 100000,
     RETRY_MAX_US = 10000000,
-    RETRY_DOUBLINGS_MAX = 16, /* Keeps the shift from overflowing. */
 };
 
 /* Returns the hook that the task works for, or NULL. task may be NULL. */
@@ -61,8 +61,11 @@ void hook_expire_failures(struct hook *hook)
 
 uint64_t hook_retry_delay_us(uint64_t failures)
 {
-    const uint64_t doublings = min_u64(max_u64(failures, 1) - 1, RETRY_DOUBLINGS_MAX);
-    return min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
+    uint64_t delay_us = RETRY_MIN_US;
+    for (uint64_t i = 1; i < failures && delay_us < RETRY_MAX_US; i++) {
+        delay_us = doubling_next_us(delay_us, RETRY_MIN_US, RETRY_MAX_US);
+    }
+    return delay_us;
 }
 
 void hook_back_off(struct hook *hook)

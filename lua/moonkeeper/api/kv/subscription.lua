@@ -12,6 +12,7 @@
 --
 -- A batch is also split after a lost update, because its own writes may defeat each other in every
 -- attempt. A lost update of a part that cannot be split is a failure.
+local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
@@ -315,7 +316,7 @@ end
 -- deleted.
 function Consumer:deliver_batch()
   local limit = self:find_batch_limit()
-  local pause_ms = self.settings.retry_ms
+  local failures = 0
   local failing_since_ms
   local has_raised = false
   self.next_change = nil
@@ -335,8 +336,10 @@ function Consumer:deliver_batch()
       return batch
     end
     if self.next_change and self.next_change > first_change then -- A later change has failed.
-      pause_ms = self.settings.retry_ms
+      failures = 0
     end
+    failures = failures + 1
+    local pause_ms = backoff.delay_ms(self.settings.retry_ms, self.settings.retry_max_ms, failures)
     local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
     -- A raised error is reported like that of any callback, and takes the place of the warning.
@@ -354,7 +357,6 @@ function Consumer:deliver_batch()
     )
     task.sleep(pause_ms)
     limit = math.min(limit, #batch.items) -- The batch must not grow between attempts.
-    pause_ms = math.min(2 * pause_ms, self.settings.retry_max_ms)
   end
 end
 

@@ -9,6 +9,7 @@
 -- A request that fails is repeated by the timer's task. If it failed the work instead, the restart
 -- would repeat a call that has succeeded.
 local callback = require "moonkeeper.util.callback"
+local backoff_ms = require("moonkeeper.util.backoff").delay_ms
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local kv = require "moonkeeper.api.kv"
@@ -177,7 +178,8 @@ function Record:back_off(max_ms)
   if not backoff then
     return
   end
-  local delay_ms = math.min(max_ms, BACKOFF_MIN_MS * 2 ^ (backoff.count - 1))
+  -- An interval need not be an integer, so it is applied separately.
+  local delay_ms = math.min(max_ms, backoff_ms(BACKOFF_MIN_MS, math.maxinteger, backoff.count))
   local elapsed_ms = math.max(0, core.cluster_time_ms() - backoff.last_ms)
   local until_ms = core.now_ms() + delay_ms - elapsed_ms
   -- A deployment of new settings can change the version without restarting the work.
