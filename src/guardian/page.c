@@ -54,7 +54,9 @@ void page_prepare(struct guardian_page *page, const uint8_t incarnation[16])
     if (!recover_seqlock(&page->peers_seq)) {
         page->peers_count = 0;
     }
-    page->guardian_is_new = page->starts == 0 || !promise_valid;
+    if (page->starts == 0 || !promise_valid) {
+        page->guardian_is_new = true;
+    }
     page->starts++;
     memcpy(page->incarnation, incarnation, sizeof page->incarnation);
     page->memory_holder = 0;

@@ -105,8 +105,10 @@ struct guardian_page {
 
     /* Written by the guardian before each start of the node. */
     uint8_t incarnation[16]; /* Random secret; handshakes carry its SHA-256. */
-    bool guardian_is_new;    /* First start under this guardian; earlier promises may be lost. */
-    uint32_t starts;         /* Number of node processes that this guardian has started. */
+    /* Earlier promises may be lost. The node clears this flag once it has set quiet_until_us, so a
+     * process that is killed during its recovery leaves the flag to the next one. */
+    bool guardian_is_new;
+    uint32_t starts; /* Number of node processes that this guardian has started. */
     struct guardian_crashes crashes;
     struct guardian_exit last_exit; /* Exit of the previous node process of this guardian. */
     char boot_id[40];               /* Changes when the host boots. Empty if unknown. */

@@ -34,6 +34,8 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
         page->quiet_until_us = boot.now_us + raft_quiet_period_us(&options, n->previous_lease_us);
     }
     boot.quiet_until_us = page->quiet_until_us;
+    atomic_signal_fence(memory_order_release); /* The process can be killed between the stores. */
+    page->guardian_is_new = false;
     n->raft = raft_new(&options, &boot);
 }
 

@@ -16,7 +16,9 @@ enum { EXIT_PROOF_RETRY_US = 5000000, STEADY_US = 5000000 };
 static void new_incarnation(struct sim_process *p)
 {
     p->incarnations++;
-    p->page.guardian_is_new = p->page.starts == 0 && !p->skip_promise_wait;
+    if (p->page.starts == 0 && !p->skip_promise_wait) {
+        p->page.guardian_is_new = true;
+    }
     p->skip_promise_wait = false;
     p->page.starts++;
     sim_process_entropy(p, p->page.incarnation, sizeof p->page.incarnation);

@@ -139,6 +139,7 @@ static int record_start(const struct guardian_host *host)
     int start = atomic_load(&shared->starts);
     memcpy(shared->incarnations[start], host->page->incarnation, 16);
     shared->new_guardian[start] = host->page->guardian_is_new;
+    host->page->guardian_is_new = false;
     shared->node = getpid();
     return atomic_fetch_add(&shared->starts, 1) + 1;
 }

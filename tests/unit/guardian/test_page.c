@@ -17,13 +17,16 @@ static struct guardian_page *map_page(void)
     return page;
 }
 
-static void only_first_start_reports_new_guardian(void **state)
+static void guardian_is_new_until_a_node_has_taken_note(void **state)
 {
     (void)state;
     struct guardian_page *page = map_page();
     page_prepare(page, first);
     assert_true(page->guardian_is_new);
     assert_int_equal(page->starts, 1);
+    page_prepare(page, second); /* The first process was killed during its recovery. */
+    assert_true(page->guardian_is_new);
+    page->guardian_is_new = false;
     page_prepare(page, second);
     assert_false(page->guardian_is_new);
     assert_memory_equal(page->incarnation, second, sizeof second);
@@ -48,6 +51,7 @@ static void torn_promise_is_treated_as_lost(void **state)
     (void)state;
     struct guardian_page *page = map_page();
     page_prepare(page, first);
+    page->guardian_is_new = false;
     page->promise.leader = 7;
     atomic_store(&page->promise_seq, 5); /* Simulate a crash during the write. */
     page_prepare(page, second);
@@ -101,7 +105,7 @@ static void invalid_peer_list_is_ignored(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(only_first_start_reports_new_guardian),
+        cmocka_unit_test(guardian_is_new_until_a_node_has_taken_note),
         cmocka_unit_test(promise_survives_node_restart),
         cmocka_unit_test(torn_promise_is_treated_as_lost),
         cmocka_unit_test(peers_are_read_once_per_change_and_never_torn),
