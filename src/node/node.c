@@ -122,8 +122,13 @@ void node_turn(struct node *n, const struct raft_event *event)
         n->options.observer.stepped(n->options.observer.ctx, event, &fx);
     }
 
+    /* The disk thread runs jobs in order, so the acknowledgment of this step's write can already
+     * grant the promise. */
+    if (fx.record_us != 0) {
+        promise_file_record(n, fx.record_us);
+    }
     /* This only starts the write; the core holds back the messages that depend on it. It comes
-     * first because appends are encoded from the log cache, which it fills. */
+     * early because appends are encoded from the log cache, which it fills. */
     persist(n, event, &fx);
     /* A promise must survive a crash of this process before a reply lets the leader rely on it. */
     if (fx.promise != NULL) {
@@ -338,6 +343,7 @@ static const struct {
     {hash_check_deadline, hash_check_tick},
     {divergence_deadline, divergence_tick},
     {quarantine_deadline, quarantine_tick},
+    {promise_file_deadline, promise_file_tick},
     {skip_deadline, skip_tick},
     {disk_full_deadline, disk_full_tick},
     {disk_stall_deadline, disk_stall_tick},

@@ -29,6 +29,7 @@
 #include "node/core/members.h"
 #include "node/core/peer_rpc.h"
 #include "node/core/peers.h"
+#include "node/core/promise_file.h"
 #include "node/core/replies.h"
 #include "node/core/roster.h"
 #include "node/events/commit_feed.h"
@@ -79,7 +80,7 @@ struct node {
     struct node_ports ports;
 
     struct raft *raft;
-    uint64_t previous_lease_us; /* See promise_file.h. 0: unknown */
+    struct promise_file promise_file;
     struct store *store;
     struct state *state;
     struct machines *machines;

@@ -118,7 +118,7 @@ struct guardian_page {
     _Atomic uint32_t promise_seq;      /* Seqlock of promise. */
     struct guardian_promise promise;
     /* The node grants no votes before this time, because promises made under a previous guardian
-     * are unknown. Preserved across restarts. */
+     * are unknown. Preserved across restarts, and cleared by the next promise. */
     _Atomic uint64_t quiet_until_us;
     _Atomic uint32_t peers_seq; /* Seqlock of peers_count and peers. */
     uint32_t peers_count;

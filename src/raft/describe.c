@@ -249,6 +249,7 @@ void raft_describe_event(const struct raft_event *e, struct buffer *out)
         add_u64(out, "peer", e->peer_unreachable.id);
         break;
     case RAFT_EVENT_TIMEOUT:
+    case RAFT_EVENT_PROMISE_RECORDED:
     case RAFT_EVENT_CAMPAIGN:
     case RAFT_EVENT_COUNT:
         break;
@@ -344,6 +345,9 @@ void raft_describe_effects(const struct raft_effects *e, struct buffer *out)
     }
     if (e->propose_first != 0) {
         buffer_add_format(out, "; proposed from=%" PRIu64, e->propose_first);
+    }
+    if (e->record_us != 0) {
+        buffer_add_format(out, "; record duration=%" PRIu64, e->record_us);
     }
     describe_persist(e, out);
     if (e->promise != NULL) {

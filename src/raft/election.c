@@ -384,21 +384,16 @@ static bool is_authorized_transfer(const struct raft *r, const struct raft_messa
            v->transfer_from == r->promise.leader && m->term == r->promise.term + 1;
 }
 
-/* Returns true if promises lost in a restart may still be in effect. A transfer by the current
- * leader is exempt; see transfer_receive_timeout_now(). */
-static bool in_quiet_period(const struct raft *r, const struct raft_message *m)
+/* Returns true if promises lost in a restart may still be in effect. */
+static bool in_quiet_period(const struct raft *r)
 {
-    const struct raft_vote *v = &m->vote;
-    bool consent =
-        v->transfer && !v->prevote && v->transfer_from == r->leader && m->term == r->term + 1;
-    return r->now_us < r->quiet_until_us && !consent;
+    return r->now_us < r->quiet_until_us;
 }
 
 /* Returns true if a promise or this node's own leader lease prevents it from granting the vote. */
 static bool is_vote_blocked(const struct raft *r, const struct raft_message *m)
 {
-    return in_quiet_period(r, m) || lease_promise_blocks(r, m->from) ||
-           raft_has_lease(r, r->now_us);
+    return in_quiet_period(r) || lease_promise_blocks(r, m->from) || raft_has_lease(r, r->now_us);
 }
 
 /* Returns true if a leader other than the candidate made contact within the minimum election

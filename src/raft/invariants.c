@@ -101,6 +101,12 @@ static void check_cluster_time(const struct raft *r)
     }
 }
 
+static void check_promise_record(const struct raft *r)
+{
+    ASSERT(r->leader == 0 || r->quiet_until_us == 0);
+    ASSERT(r->record.writing_us == 0 || r->record.covered_us <= r->record.writing_us);
+}
+
 static void check_membership(const struct raft *r)
 {
     ASSERT(r->configs_count > 0);
@@ -119,5 +125,6 @@ void raft_check(const struct raft *r)
     check_durability(r);
     check_role(r);
     check_cluster_time(r);
+    check_promise_record(r);
     check_membership(r);
 }

@@ -402,6 +402,7 @@ void leader_start(struct raft *r)
     ASSERT(r->durable_term == r->term);
     raft_set_role(r, RAFT_LEADER);
     raft_set_leader(r, r->options.self);
+    lease_on_leader(r, r->options.lease_us);
     cluster_time_start(r);
     r->lead.round = 0;
     r->lead.quorum_due_us = r->now_us + raft_stall_timeout_us(&r->options);

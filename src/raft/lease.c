@@ -40,14 +40,78 @@ bool raft_may_have_promised(const struct raft_boot *boot)
     return boot->term > 0; /* A promise is acknowledged only after the leader's term is durable. */
 }
 
-uint64_t raft_quiet_period_us(const struct raft_options *o, uint64_t previous_lease_us)
+uint64_t raft_quiet_period_us(const struct raft_options *o, uint64_t promised_us)
 {
-    /* The leader chose the duration of the promise. While the nodes restart one by one with another
-     * setting, the leader has either the previous or the present value. */
-    uint64_t longest_us = max_u64(o->lease_us, previous_lease_us);
+    /* A record from release 0.11 has only the node's previous setting. The leader may already have
+     * had the present one. */
+    uint64_t longest_us = max_u64(o->lease_us, promised_us);
     /* The drift counts twice, because the leader's clock may be slow while this one is fast. */
     uint64_t drift_us = longest_us * o->drift_permille / 1000;
     return longest_us + 2 * drift_us;
+}
+
+uint64_t raft_votes_blocked_until(const struct raft *r)
+{
+    uint64_t promised_until_us = r->promise.leader != r->options.self ? r->promise.until_us : 0;
+    return max_u64(r->quiet_until_us, promised_until_us);
+}
+
+/* ---- The promise record ---------------------------------------------------------------------- */
+
+/* A reboot loses the promise, and the clock that measured it. The node then waits for the duration
+ * in its promise record, which is on disk. The record must therefore cover every promise on which a
+ * lease can still rest:
+ *
+ * - A follower grants a promise by echoing the leader's send time. It does so only while the record
+ *   covers the duration that the leader requests, whatever its own setting is.
+ * - The record changes only when the leader of the current term is known, and never because of a
+ *   restart. That leader was elected after all earlier leases had ended, and requests the same
+ *   duration throughout its term, so no longer promise matters anymore. */
+
+static void update_record(struct raft *r)
+{
+    struct promise_record *record = &r->record;
+    /* Including this node's own setting saves a write whenever the leadership moves to it. */
+    uint64_t needed_us = max_u64(record->requested_us, r->options.lease_us);
+    if (needed_us == record->covered_us || needed_us == 0 || record->writing_us != 0) {
+        return;
+    }
+    /* Until the write is complete, a crash can leave either duration. */
+    record->covered_us = min_u64(record->covered_us, needed_us);
+    record->writing_us = needed_us;
+    r->out.record_us = needed_us;
+}
+
+void lease_on_leader(struct raft *r, uint64_t lease_us)
+{
+    /* A lost promise was made to an earlier leader, whose lease has ended, or to this one, which now
+     * gets a promise that ends later. */
+    r->quiet_until_us = 0;
+    r->record.requested_us = lease_us;
+    update_record(r);
+}
+
+void lease_on_recorded(struct raft *r)
+{
+    ASSERT(r->record.writing_us != 0);
+    r->record.covered_us = r->record.writing_us;
+    r->record.writing_us = 0;
+    update_record(r); /* The leader may have changed during the write. */
+}
+
+static bool is_request_recorded(const struct raft *r)
+{
+    return r->record.requested_us <= r->record.covered_us;
+}
+
+uint64_t lease_echo(const struct raft *r, uint64_t sent_us)
+{
+    return is_request_recorded(r) ? sent_us : 0;
+}
+
+bool raft_is_promise_withheld(const struct raft *r)
+{
+    return r->leader != 0 && r->role != RAFT_LEADER && !is_request_recorded(r);
 }
 
 /* ---- Exit proofs ----------------------------------------------------------------------------- */

@@ -36,6 +36,7 @@ void outbox_clear(struct outbox *o)
     o->lo = 0;
     o->hi = 0;
     o->promise_changed = false;
+    o->record_us = 0;
     o->snapshot_needed_by = 0;
     o->snapshot_store = false;
     o->result = ERR_OK;

@@ -36,6 +36,7 @@ struct outbox {
 
     /* This step's other results; see struct raft_effects. */
     bool promise_changed;
+    uint64_t record_us;
     raft_id snapshot_needed_by;
     bool snapshot_store;
     enum err result;

@@ -89,7 +89,7 @@ void snapshot_receive_reply(struct raft *r, const struct raft_message *m)
 static void send_reply(struct raft *r, struct raft_install_snapshot_reply reply)
 {
     reply.round = r->follower.round;
-    reply.sent_us = r->follower.sent_us;
+    reply.sent_us = lease_echo(r, r->follower.sent_us);
     outbox_send(r, RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY, r->leader)->install_snapshot_reply = reply;
 }
 

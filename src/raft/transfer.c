@@ -107,10 +107,6 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
         return;
     }
     cluster_time_follow(r, m->cluster_time_us);
-    /* This node campaigns even before quiet_until_us, which protects promises that it may have
-     * forgotten in a restart. Any acknowledged promise was made either to this leader, which has
-     * released its lease, or to an earlier leader whose lease expired before this one was
-     * elected. */
     if (r->promise.leader == m->from) {
         lease_void_promise(r);
     }

@@ -66,8 +66,7 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
     return small_file_replace_plain(fs, name, buffer_bytes(text), errmsg);
 }
 
-/* Reads a whole file into an empty buffer. A file that is too large counts as corrupt. */
-static enum err read_content(const struct fs_port *fs, const char *name, struct buffer *text)
+enum err small_file_read_plain(const struct fs_port *fs, const char *name, struct buffer *text)
 {
     struct fs_file *file;
     enum err err = fs->v->open(fs->ctx, name, FS_READ | FS_UNCACHED, &file);
@@ -103,7 +102,7 @@ static bool is_intact(struct bytes file)
 enum err small_file_read(const struct fs_port *fs, const char *name, struct buffer *text,
                          struct errmsg *errmsg)
 {
-    enum err err = read_content(fs, name, text);
+    enum err err = small_file_read_plain(fs, name, text);
     if (err == ERR_NOT_FOUND) {
         return err;
     }

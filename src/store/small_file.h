@@ -21,5 +21,8 @@ enum err small_file_replace_plain(const struct fs_port *fs, const char *name, st
  * ERR_CORRUPT, ERR_IO. */
 enum err small_file_read(const struct fs_port *fs, const char *name, struct buffer *text,
                          struct errmsg *errmsg);
+/* Like small_file_read(), but returns the whole file without verifying it. Errors: ERR_CORRUPT (the
+ * file is too large), and those of the file system. */
+enum err small_file_read_plain(const struct fs_port *fs, const char *name, struct buffer *text);
 
 #endif

@@ -166,7 +166,8 @@ static struct raft_options make_options(const struct trial *t, raft_id self, uin
 static struct raft *new_core(const struct trial *t, raft_id self, uint64_t seed)
 {
     struct raft_options options = make_options(t, self, seed);
-    struct raft_boot boot = {.term = 1, .members = {.count = t->model->nodes}};
+    struct raft_boot boot = {
+        .term = 1, .recorded_us = options.lease_us, .members = {.count = t->model->nodes}};
     for (uint32_t i = 0; i < t->model->nodes; i++) {
         boot.members.at[i] = (struct raft_member){.id = i + 1, .voter = true};
     }

@@ -93,7 +93,8 @@ static void open_core(struct bench *b)
                                    .append_bytes_max = 1 << 18,
                                    .uncommitted_bytes_max = 1 << 24,
                                    .transfer_timeout_us = 150000};
-    struct raft_boot boot = {.now_us = 1000000, .members = {.count = 3}};
+    struct raft_boot boot = {
+        .now_us = 1000000, .recorded_us = options.lease_us, .members = {.count = 3}};
     for (uint32_t i = 0; i < 3; i++) {
         boot.members.at[i] = (struct raft_member){.id = i + 1, .voter = true};
     }

@@ -19,8 +19,9 @@ endfunction()
 add_model_tests(quick.txt TIMEOUT ${unit_timeout})
 add_model_tests(long.txt TIMEOUT ${exhaustive_timeout} LABELS long RESOURCE_LOCK model_memory)
 
-# Two restarts after lowering the election timeout are a documented exception to the guarantees, so
-# they show that the checker reports a violation, with a shortest trace.
-add_test(NAME model/reports_violation COMMAND raft_model tick=1 campaign=1 reboot=4 lowered=6)
+# An operator who declares the promises expired while the leader is running breaks its lease, which
+# shows that the checker reports a violation, with a shortest trace.
+add_test(NAME model/reports_violation COMMAND raft_model tick=1 campaign=1 reboot=2 lowered=6
+                                              expired=6)
 set_tests_properties(model/reports_violation PROPERTIES PASS_REGULAR_EXPRESSION
-                     "\n 10\\. [^.]*\nviolated: two nodes hold the leader lease\n")
+                     "\n  8\\. [^.]*\nviolated: two nodes hold the leader lease\n")

@@ -29,6 +29,7 @@ enum action_kind {
     /* The remaining actions are free: they have no budget. */
     ACTION_DELIVER, /* Number of the packet. */
     ACTION_PERSIST, /* The oldest pending write completes. */
+    ACTION_RECORD,  /* The write of the promise record completes. */
     ACTION_RESEND,  /* A candidate repeats its vote requests. */
 };
 

@@ -20,9 +20,13 @@ enum { NODES_MAX = 5, LOG_MAX = 8, TERMS_MAX = 16 };
     X(leases, 1, 0, 1, "0: nodes make no promises, so that an election needs no tick")             \
     X(batch, LOG_MAX, 1, LOG_MAX, "Maximum number of entries in an append")                        \
     X(slow_disks, 0, 0, 31, "Mask of the nodes whose writes complete in a later step")             \
+    X(slow_records, 0, 0, 31, "Mask of the nodes whose promise record is written in a later step") \
     X(slow_clocks, 1, 0, 31, "Mask of the clocks that run at 90%; the others run at 110%")         \
     X(varying_clocks, 0, 0, 1, "1: each clock may run at either rate in each tick")                \
     X(lowered, 0, 0, 31, "Mask of the nodes that restart with 30% of the election timeout")        \
+    X(raised, 0, 0, 31, "Mask of the nodes that first start with 30% of the election timeout")     \
+    X(damaged, 0, 0, 31, "Mask of the nodes whose promise record is damaged by a reboot")          \
+    X(expired, 0, 0, 31, "Mask of the nodes whose record is wrongly declared expired at a reboot") \
     X(tick_ms, 455, 1, 10000, "Real duration of a tick")
 /* clang-format on */
 

@@ -124,22 +124,23 @@ static inline void code_bytes(struct codec *c, void *field, size_t size_bytes)
 #define OUTBOX_FIELDS(KEEP, PART, OMIT)                                                            \
     OMIT(messages) OMIT(messages_count) OMIT(messages_capacity) OMIT(notes) OMIT(notes_count)      \
     OMIT(notes_capacity) OMIT(reads) OMIT(reads_count) OMIT(reads_capacity) OMIT(held)             \
-    KEEP(held_count) OMIT(truncate_from) OMIT(lo) OMIT(hi) OMIT(promise_changed)                   \
+    KEEP(held_count) OMIT(truncate_from) OMIT(lo) OMIT(hi) OMIT(promise_changed) OMIT(record_us)   \
     OMIT(snapshot_needed_by) OMIT(snapshot_store) OMIT(result) OMIT(propose_first)
 /* The options follow from the host, and the random numbers only choose the times of timers. */
 #define CORE_FIELDS(KEEP, PART, OMIT)                                                              \
     OMIT(options) OMIT(rng) KEEP(now_us) KEEP(term) KEEP(vote) KEEP(durable_term)                  \
     KEEP(durable_vote) KEEP(requested_term) KEEP(requested_vote) PART(trail) KEEP(durable_index)   \
     PART(writes) KEEP(commit_index) KEEP(role) KEEP(leader) KEEP(leader_announced)                 \
-    KEEP(disk_failed) KEEP(cluster_time) KEEP(promise) KEEP(quiet_until_us) KEEP(vote_floor)       \
-    KEEP(election_due_us) KEEP(is_due_early) KEEP(resend_due_us) KEEP(resend_interval_us)          \
-    KEEP(urgent_until_us) KEEP(attempt) KEEP(transfer_campaign) KEEP(transfer_from)                \
-    KEEP(exit_proof) KEEP(was_deposed_unanswered) PART(follower) PART(lead) OMIT(configs)          \
-    KEEP(configs_count) OMIT(configs_capacity) KEEP(self_voter) KEEP(peers_count) PART(peers)      \
-    PART(installing) PART(out)
+    KEEP(disk_failed) KEEP(cluster_time) KEEP(promise) KEEP(record) KEEP(quiet_until_us)           \
+    KEEP(vote_floor) KEEP(election_due_us) KEEP(is_due_early) KEEP(resend_due_us)                  \
+    KEEP(resend_interval_us) KEEP(urgent_until_us) KEEP(attempt) KEEP(transfer_campaign)           \
+    KEEP(transfer_from) KEEP(exit_proof) KEEP(was_deposed_unanswered) PART(follower) PART(lead)    \
+    OMIT(configs) KEEP(configs_count) OMIT(configs_capacity) KEEP(self_voter) KEEP(peers_count)    \
+    PART(peers) PART(installing) PART(out)
 #define HOST_FIELDS(KEEP, PART, OMIT)                                                              \
     KEEP(id) KEEP(process) KEEP(tick) KEEP(now_us) KEEP(timeout_us) KEEP(working_until_us)         \
-    KEEP(promise) KEEP(quiet_until_us) KEEP(disk) KEEP(pending_count) PART(pending) OMIT(core)
+    KEEP(promise) KEEP(quiet_until_us) KEEP(recorded_us) KEEP(recording_us) KEEP(disk)             \
+    KEEP(pending_count) PART(pending) OMIT(core)
 /* clang-format on */
 
 /* ---- Messages -------------------------------------------------------------------------------- */

@@ -83,14 +83,24 @@ static void restore_log(struct host *h)
     }
 }
 
+/* Returns the duration that the quiet period after a reboot has to cover. */
+static uint64_t load_record(struct host *h)
+{
+    const bool is_damaged = mask_has(bounds.damaged, h->id);
+    if (is_damaged || mask_has(bounds.expired, h->id)) {
+        h->recorded_us = 0;
+    }
+    return is_damaged ? RAFT_LEASE_MAX_US : h->recorded_us;
+}
+
 void host_restart(struct host *h, bool is_reboot)
 {
-    const uint64_t previous_lease_us = host_options(h).lease_us;
-    const bool is_lowered = h->process > 0 && mask_has(bounds.lowered, h->id);
-    h->timeout_us = is_lowered ? ELECTION_TIMEOUT_US * 3 / 10 : ELECTION_TIMEOUT_US;
+    const bool is_short = mask_has(h->process == 0 ? bounds.raised : bounds.lowered, h->id);
+    h->timeout_us = is_short ? ELECTION_TIMEOUT_US * 3 / 10 : ELECTION_TIMEOUT_US;
     h->process++;
     h->working_until_us = 0; /* Work does not outlive its process. */
     h->pending_count = 0;
+    h->recording_us = 0;
     if (is_reboot) {
         /* The origins differ, so that a time means nothing on another host. */
         h->now_us = 1000 + (bounds.nodes - h->id) * ELECTION_TIMEOUT_US / 2;
@@ -107,9 +117,12 @@ void host_restart(struct host *h, bool is_reboot)
         .promise = h->promise,
         .cluster_time_us = log->count > 0 ? log->at[log->count - 1].cluster_time_us : 0,
     };
-    if (is_reboot && raft_may_have_promised(&boot)) {
-        h->quiet_until_us = h->now_us + raft_quiet_period_us(&options, previous_lease_us);
+    if (!raft_may_have_promised(&boot)) {
+        h->recorded_us = options.lease_us;
+    } else if (is_reboot) {
+        h->quiet_until_us = h->now_us + raft_quiet_period_us(&options, load_record(h));
     }
+    boot.recorded_us = h->recorded_us;
     boot.quiet_until_us = h->quiet_until_us;
     raft_free(h->core);
     h->core = raft_new(&options, &boot);
@@ -224,11 +237,15 @@ bool host_turn(struct host *h, struct raft_event event, const struct entries *en
     }
     raft_check(h->core);
 
+    if (effects.record_us != 0) {
+        h->recording_us = effects.record_us;
+    }
     if (effects.persist.write_seq != 0) {
         queue_write(h, &event, entries, &effects);
     }
     if (effects.promise != NULL) {
         h->promise = *effects.promise;
+        h->quiet_until_us = 0;
     }
     for (uint32_t i = 0; i < effects.messages_count; i++) {
         send_message(h, &effects.messages[i], out);

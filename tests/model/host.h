@@ -63,6 +63,10 @@ struct host {
     struct raft_promise promise;
     uint64_t quiet_until_us;
 
+    /* The promise record. */
+    uint64_t recorded_us;
+    uint64_t recording_us; /* Pending write, or 0. */
+
     struct disk disk;
     uint32_t pending_count;
     struct disk pending[WRITES_MAX]; /* Contents of the disk after each pending write. */

@@ -105,6 +105,16 @@ static bool complete_write(struct host *h, struct output *out)
     return run_event(h, event, out);
 }
 
+static bool complete_record(struct host *h, struct output *out)
+{
+    if (h->recording_us == 0) {
+        return false;
+    }
+    h->recorded_us = h->recording_us;
+    h->recording_us = 0;
+    return run_event(h, (struct raft_event){.type = RAFT_EVENT_PROMISE_RECORDED}, out);
+}
+
 static bool dispatch(struct host *h, struct action a, const struct packet *packet,
                      struct output *out)
 {
@@ -135,6 +145,8 @@ static bool dispatch(struct host *h, struct action a, const struct packet *packe
         return deliver(h, packet, out);
     case ACTION_PERSIST:
         return complete_write(h, out);
+    case ACTION_RECORD:
+        return complete_record(h, out);
     case ACTION_READ:
         event.type = RAFT_EVENT_READ;
         event.read.token = a.argument;
@@ -163,6 +175,9 @@ bool perform_action(struct host *h, struct action action, const struct packet *p
     }
     while (h->pending_count > 0 && !mask_has(bounds.slow_disks, h->id)) {
         complete_write(h, out);
+    }
+    while (h->recording_us != 0 && !mask_has(bounds.slow_records, h->id)) {
+        complete_record(h, out);
     }
     return true;
 }

@@ -8,6 +8,7 @@ struct view properties_observe(struct host *h)
         .commit_index = (uint8_t)raft_commit_index(h->core),
         .holds_lease = (h->now_us < h->working_until_us),
         .is_writing = (h->pending_count > 0),
+        .is_recording = (h->recording_us != 0),
         .log = *host_log(h),
     };
     /* Trying a lease read in every state is cheaper than an action, and needs no budget. */

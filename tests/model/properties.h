@@ -12,6 +12,7 @@ struct view {
     uint8_t commit_index;
     bool holds_lease; /* Work that relies on the leader lease may be running. */
     bool is_writing;
+    bool is_recording;
     bool serves_lease_read;   /* A lease read would be answered at once, */
     uint8_t lease_read_index; /* with the state at this index. */
     struct entries log;

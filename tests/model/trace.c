@@ -84,6 +84,7 @@ static void print_heading(const struct model *m, struct action a)
         [ACTION_CRASH] = "crashes and restarts",
         [ACTION_REBOOT] = "reboots",
         [ACTION_PERSIST] = "completes a write",
+        [ACTION_RECORD] = "completes its promise record",
         [ACTION_RESEND] = "repeats its vote requests",
     };
     if (a.kind == ACTION_TICK) {

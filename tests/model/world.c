@@ -99,6 +99,9 @@ static void list_free_actions(const struct model *m, const struct world *w, stru
         if (view->is_writing) {
             add_action(out, ACTION_PERSIST, node, 0);
         }
+        if (view->is_recording) {
+            add_action(out, ACTION_RECORD, node, 0);
+        }
         if (view->role == RAFT_PRE_CANDIDATE || view->role == RAFT_CANDIDATE) {
             add_action(out, ACTION_RESEND, node, 0);
         }

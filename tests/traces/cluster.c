@@ -45,6 +45,7 @@ void cluster_start(struct cluster *c, raft_id id, uint64_t quiet_until_us)
         .members = n->snapshot.index > 0 ? n->snapshot_members : c->initial,
         .promise = n->promise,
         .quiet_until_us = quiet_until_us,
+        .recorded_us = c->options.lease_us,
     };
     struct raft_options options = c->options;
     options.self = id;

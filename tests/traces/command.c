@@ -301,6 +301,8 @@ static void run_simple(struct cluster *c, const struct words *w)
     } else if (strcmp(w->at[0], "vote_floor") == 0) {
         event.type = RAFT_EVENT_VOTE_FLOOR;
         event.vote_floor = get_position(w, "floor");
+    } else if (strcmp(w->at[0], "recorded") == 0) {
+        event.type = RAFT_EVENT_PROMISE_RECORDED;
     } else if (strcmp(w->at[0], "reachable") == 0) {
         event.type = RAFT_EVENT_PEER_REACHABLE;
         event.peer_reachable.id = operand(w, 2);
@@ -433,6 +435,8 @@ static void fill_snapshot(struct raft_message *m, const struct words *w)
     m->install_snapshot.offset_bytes = get_number(w, "offset", 0);
     m->install_snapshot.size_bytes = (uint32_t)get_number(w, "size", 0);
     m->install_snapshot.done = has_flag(w, "done");
+    m->install_snapshot.lease_us = get_number(w, "lease", 0);
+    m->install_snapshot.sent_us = get_number(w, "sent", 0);
 }
 
 static void fill_snapshot_reply(struct raft_message *m, const struct words *w)
@@ -664,6 +668,7 @@ static const struct {
     {"transfer", run_simple},
     {"unreachable", run_simple},
     {"reachable", run_simple},
+    {"recorded", run_simple},
     {"vote_floor", run_simple},
     {"wait", run_wait},
 };

@@ -7,6 +7,12 @@ enum {
     DEFAULT_COMMIT_DELAY_US = 1000,
 };
 
+bool node_may_have_promised(const struct store_recovered *recovered)
+{
+    return !recovered->fresh &&
+           raft_may_have_promised(&(struct raft_boot){.term = recovered->term});
+}
+
 void node_start_raft(struct node *n, const struct store_recovered *recovered,
                      int64_t cluster_time_ms)
 {
@@ -20,6 +26,7 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
         .now_us = node_now(n),
         .term = recovered->term,
         .vote = recovered->vote,
+        .recorded_us = n->promise_file.recorded_us,
         .cluster_time_us = (uint64_t)cluster_time_ms * 1000,
         .snapshot = {.index = recovered->base.index, .term = recovered->base.term},
         .incoming = {.index = recovered->incoming.index, .term = recovered->incoming.term},
@@ -28,10 +35,10 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
     membership_to_raft(&n->members.stack[0].members, &boot.members);
     struct guardian_page *page = n->ports.page;
     bool is_intact = guardian_page_read_promise(page, &boot.promise);
-    bool may_have_promised = !recovered->fresh && raft_may_have_promised(&boot);
-    if ((page->guardian_is_new && may_have_promised) || !is_intact) {
+    if ((page->guardian_is_new && node_may_have_promised(recovered)) || !is_intact) {
         /* Earlier promises are unknown, so wait until the longest possible one has expired. */
-        page->quiet_until_us = boot.now_us + raft_quiet_period_us(&options, n->previous_lease_us);
+        page->quiet_until_us =
+            boot.now_us + raft_quiet_period_us(&options, n->promise_file.promised_us);
     }
     boot.quiet_until_us = page->quiet_until_us;
     atomic_signal_fence(memory_order_release); /* The process can be killed between the stores. */

@@ -6,6 +6,8 @@
 
 struct store_recovered;
 
+/* Returns true if a leader may rely on a promise that was made from this data directory. */
+bool node_may_have_promised(const struct store_recovered *recovered);
 /* Creates the Raft core from the recovered state. The caller restores the log entries. */
 void node_start_raft(struct node *n, const struct store_recovered *recovered,
                      int64_t cluster_time_ms);

@@ -30,6 +30,8 @@ void guardian_page_write_promise(struct guardian_page *page, const struct raft_p
     memcpy(page->promise.incarnation, promise->incarnation.hash, sizeof page->promise.incarnation);
     page->promise.until_us = promise->until_us;
     end_write(&page->promise_seq);
+    /* The core has ended the quiet period, because this promise supersedes the lost ones. */
+    atomic_store_explicit(&page->quiet_until_us, 0, memory_order_release);
 }
 
 bool guardian_page_read_promise(const struct guardian_page *page, struct raft_promise *out)

@@ -3,32 +3,183 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "node/node_internal.h"
 #include "store/small_file.h"
+
+enum {
+    RETRY_US = 1000000,
+    /* The release that introduced this cluster version also introduced the file. */
+    FIRST_CLUSTER_VERSION_WITH_FILE = 7,
+};
 
 static const char file_name[] = "promise"; /* One line with the duration in microseconds. */
 
-uint64_t promise_file_load(const struct fs_port *fs, const struct log *log)
+/* ---- The format ------------------------------------------------------------------------------ */
+
+/* The word needs no checksum, because no damage to a number produces it. */
+static bool is_declared_expired(const struct fs_port *fs)
 {
     struct buffer text = {0};
-    uint64_t lease_us = 0;
-    enum err e = small_file_read(fs, file_name, &text, NULL);
-    if (e == ERR_OK) {
-        lease_us = strtoull(buffer_text(&text), NULL, 10);
-    } else if (e != ERR_NOT_FOUND) {
-        log_warn(log, "ignoring a damaged file", log_text("file", file_name));
+    bool is_expired = false;
+    if (small_file_read_plain(fs, file_name, &text) == ERR_OK) {
+        const struct bytes content = buffer_bytes(&text);
+        is_expired = bytes_is(content, "expired\n") || bytes_is(content, "expired");
     }
     buffer_close(&text);
-    return lease_us;
+    return is_expired;
 }
 
-void promise_file_save(const struct fs_port *fs, const struct log *log, uint64_t lease_us)
+static enum err parse_duration(const char *text, uint64_t *duration_us)
+{
+    char *end;
+    const uint64_t number = strtoull(text, &end, 10);
+    if (end == text || *end != '\n' || number > RAFT_LEASE_MAX_US) {
+        return ERR_CORRUPT;
+    }
+    *duration_us = number;
+    return ERR_OK;
+}
+
+enum err promise_file_read(const struct fs_port *fs, uint64_t *duration_us)
 {
     struct buffer text = {0};
-    buffer_add_format(&text, "%" PRIu64 "\n", lease_us);
-    enum err e = small_file_replace(fs, file_name, &text, NULL);
-    if (e != ERR_OK) {
-        log_warn(log, "cannot record the election timeout", log_text("file", file_name),
-                 log_text("error", err_message(e)));
+    enum err e = small_file_read(fs, file_name, &text, NULL);
+    if (e == ERR_OK) {
+        e = parse_duration(buffer_text(&text), duration_us);
+    } else if (e == ERR_CORRUPT && is_declared_expired(fs)) {
+        *duration_us = 0;
+        e = ERR_OK;
     }
     buffer_close(&text);
+    return e;
+}
+
+enum err promise_file_write(const struct fs_port *fs, uint64_t duration_us, struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    buffer_add_format(&text, "%" PRIu64 "\n", duration_us);
+    enum err e = small_file_replace(fs, file_name, &text, errmsg);
+    buffer_close(&text);
+    return e;
+}
+
+/* ---- Startup --------------------------------------------------------------------------------- */
+
+/* Returns true if the cluster has never had another member, to which this node could have made a
+ * promise. Being the only member now is not enough: a leader that removes itself keeps its lease
+ * until it learns that the change is committed. */
+static bool has_always_been_alone(const struct node *n)
+{
+    const struct membership *members = members_current(n);
+    return members->count == 1 && members->at[0].id == n->id && members->removed_count == 0;
+}
+
+static bool predates_file(uint32_t cluster_version)
+{
+    return cluster_version != 0 && cluster_version < FIRST_CLUSTER_VERSION_WITH_FILE;
+}
+
+static const char *name_defect(enum err e)
+{
+    switch (e) {
+    case ERR_NOT_FOUND:
+        return "missing";
+    case ERR_CORRUPT:
+        return "damaged";
+    default:
+        return "unreadable";
+    }
+}
+
+/* The file must exist before the first term is durable. A crash could otherwise leave a directory
+ * that cannot be told from one that has lost the file. */
+static enum err create_file(struct node *n, struct errmsg *errmsg)
+{
+    struct promise_file *f = &n->promise_file;
+    if (f->recorded_us == n->options.raft.lease_us && f->recorded_us != 0) {
+        return ERR_OK;
+    }
+    f->recorded_us = n->options.raft.lease_us;
+    return promise_file_write(n->ports.fs, f->recorded_us, errmsg);
+}
+
+enum err promise_file_open(struct node *n, struct promise_history history, struct errmsg *errmsg)
+{
+    struct promise_file *f = &n->promise_file;
+    *f = (struct promise_file){.n = n, .retry_us = UINT64_MAX};
+    if (n->options.is_offline) {
+        return ERR_OK;
+    }
+    /* The store has synced the directory, so a file that an earlier process renamed is durable. */
+    const enum err e = promise_file_read(n->ports.fs, &f->recorded_us);
+    if (err_is_transient(e)) {
+        return err_format(errmsg, e, "cannot read %s/%s: %s",
+                          n->ports.fs->v->path(n->ports.fs->ctx), file_name, err_message(e));
+    }
+    if (!history.may_have_promised) {
+        return create_file(n, errmsg);
+    }
+    if (has_always_been_alone(n) ||
+        (e == ERR_NOT_FOUND && predates_file(history.cluster_version))) {
+        return ERR_OK;
+    }
+    if (e == ERR_OK) {
+        f->promised_us = f->recorded_us;
+        return ERR_OK;
+    }
+    f->defect = name_defect(e);
+    f->promised_us = RAFT_LEASE_MAX_US;
+    log_warn(n->ports.log, "the duration of earlier promises is unknown",
+             log_text("file", file_name), log_text("reason", f->defect));
+    return ERR_OK;
+}
+
+/* ---- Updates --------------------------------------------------------------------------------- */
+
+static struct promise_file *file_of_job(struct executor_job *job)
+{
+    return (struct promise_file *)((char *)job - offsetof(struct promise_file, job));
+}
+
+/* Runs on the disk thread. */
+static void run_write(struct executor_job *job)
+{
+    struct promise_file *f = file_of_job(job);
+    f->job_result = promise_file_write(f->n->ports.fs, f->job_duration_us, NULL);
+}
+
+static void on_written(struct executor_job *job)
+{
+    struct promise_file *f = file_of_job(job);
+    f->write_error = f->job_result;
+    if (f->write_error != ERR_OK) { /* The health monitor logs it. */
+        f->retry_us = node_now(f->n) + RETRY_US;
+        return;
+    }
+    f->recorded_us = f->job_duration_us;
+    f->promised_us = f->job_duration_us;
+    f->defect = NULL;
+    node_turn(f->n,
+              &(struct raft_event){.type = RAFT_EVENT_PROMISE_RECORDED, .now_us = node_now(f->n)});
+}
+
+void promise_file_record(struct node *n, uint64_t duration_us)
+{
+    struct promise_file *f = &n->promise_file;
+    f->retry_us = UINT64_MAX;
+    f->job_duration_us = duration_us;
+    f->job = (struct executor_job){.run = run_write, .done = on_written};
+    executor_submit(n->ports.disk, &f->job);
+}
+
+uint64_t promise_file_deadline(const struct node *n)
+{
+    return n->promise_file.retry_us;
+}
+
+void promise_file_tick(struct node *n, uint64_t now_us)
+{
+    if (now_us >= n->promise_file.retry_us) {
+        promise_file_record(n, n->promise_file.job_duration_us);
+    }
 }

@@ -106,6 +106,7 @@ static void start_node(struct world *w, struct world_node *n, uint64_t quiet_unt
         .members = n->disk.snapshot.index > 0 ? n->disk.snapshot_members : w->initial,
         .promise = n->promise,
         .quiet_until_us = quiet_until_us,
+        .recorded_us = w->options.lease_us,
     };
     struct raft_options options = w->options;
     options.self = n->id;
