@@ -4,6 +4,7 @@
  *   log.c: log contents, commits and applied entries
  *   time.c: rate of cluster time
  *   durable.c: durability
+ *   promises.c: the record of promises to leaders
  *   scripts.c: leader-only tasks and script queues
  *   hooks.c: commit hooks and election hooks
  *   singleton.c: mutual exclusion of a singleton
@@ -81,6 +82,14 @@ struct host_model {
     raft_term promised_term;
     raft_index promised_index;
     uint64_t promised_hash; /* prefix hash at promised_index */
+
+    /* promises.c */
+    uint64_t recorded_us;  /* duration in the file "promise" after the last completed disk job */
+    bool is_recording;     /* the core has requested a write of that file */
+    uint64_t requested_us; /* duration that the leader of the current term requests */
+    /* The latest promise that the host has granted. It survives restarts. */
+    raft_term granted_term;
+    uint64_t granted_us;
 
     /* load.c */
     uint64_t unchecked_events; /* events since the last node_check_requests() */
@@ -221,6 +230,13 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run);
 
 /* load.c */
 void safety_load_check(struct safety *s, uint32_t host);
+
+/* promises.c */
+void safety_promises_started(struct safety *s, uint32_t host);
+void safety_promises_stepped(struct safety *s, uint32_t host, const struct raft_event *event,
+                             const struct raft_effects *effects);
+void safety_promises_job_done(struct safety *s, uint32_t host);
+void safety_promises_check_message(struct safety *s, uint32_t host, const struct raft_message *m);
 
 /* durable.c */
 /* Checks that the recovered state includes everything that the host has promised. Call it after

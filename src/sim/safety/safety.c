@@ -108,6 +108,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     node_marks_add_up(s->options.marks, safety_mark_position(s, host));
     safety_log_started(s, host);
     safety_durable_started(s, host);
+    safety_promises_started(s, host);
     safety_hooks_started(s, host);
 }
 
@@ -231,6 +232,7 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     raft_check(core);
     check_quarantine(s, host);
     safety_time_check(s, host);
+    safety_promises_stepped(s, host, event, effects);
     if (effects->persist.write_seq != 0) {
         if (effects->persist.truncate_from != 0) {
             check_truncation(s, host, before, effects->persist.truncate_from);
@@ -327,6 +329,7 @@ static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
         check_vote(s, host, m->term, m->to);
     }
     safety_durable_check_message(s, host, m);
+    safety_promises_check_message(s, host, m);
     if (is_promise(m) && s->options.promised != NULL) {
         s->options.promised(s->options.promised_ctx, host);
     }
@@ -334,6 +337,7 @@ static void on_sent(void *ctx, uint32_t host, uint32_t to, struct slice frame)
 
 static void on_job_done(void *ctx, uint32_t host, uint64_t ordinal, bool synced)
 {
+    safety_promises_job_done(ctx, host);
     if (synced) {
         safety_durable_synced(ctx, host, ordinal);
     }
@@ -487,6 +491,8 @@ void safety_reset_disk(struct safety *s, uint32_t host)
     h->durable_term = 0;
     h->durable_vote = 0;
     h->durable_index = 0;
+    h->granted_term = 0;
+    h->granted_us = 0;
     h->length = 0;
 }
 

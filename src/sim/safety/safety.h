@@ -16,6 +16,7 @@
  *   Commitment: committed entries are durable on a majority.
  *   Progress: match < next, and match is durable on the follower.
  *   Leases: no two nodes hold the lease simultaneously.
+ *   Promises: their duration is on disk before they are granted, and until a later election.
  *   Cluster time: is monotonic in the log and stays within the drift bound.
  *   Deduplication: each command takes effect at most once.
  *   Commit hooks: handle every matching entry or a gap, in order, and once within a process.
