@@ -56,6 +56,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     repair_check_health,
     health_check_links,
     health_check_foreign_peers,
+    health_check_promises,
     health_check_quorum,
     health_check_log,
     health_check_scripts,

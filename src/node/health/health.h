@@ -5,6 +5,7 @@
  *   links.c     exchanges reports with the peers to test both directions of each link
  *   clocks.c    compares the clocks in those reports
  *   machines.c  reports migrations of state machines
+ *   promises.c  reports the waits and failures that concern promises
  *   monitor.c   takes the samples and announces changes
  *
  * Durations advance by one interval per sample instead of following the clock, so a pause of this
@@ -123,6 +124,12 @@ void health_check_clock(struct node *n, struct problems *out);
 /* ---- machines.c ---- */
 
 void health_check_machines(struct node *n, struct problems *out);
+
+/* ---- promises.c ---- */
+
+void health_check_promises(struct node *n, struct problems *out);
+/* Logs an unusual quiet period. With a long heartbeat interval, the first sample is minutes away. */
+void health_log_vote_delay(struct node *n);
 
 /* ---- monitor.c ---- */
 

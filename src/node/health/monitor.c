@@ -87,6 +87,7 @@ void health_start(struct node *n)
 {
     n->health.sample_us = node_now(n) + health_interval_us(n);
     n->health.watermark_us = node_now(n) + HEALTH_WATERMARK_INTERVAL_US;
+    health_log_vote_delay(n);
 }
 
 void health_tick(struct node *n, uint64_t now_us)
