@@ -55,9 +55,10 @@ static void start_scrub_step(struct node *n)
     struct scrub *s = &n->repair.scrub;
     if (s->state == SCRUB_IDLE) {
         s->bytes = 0;
-        /* The store does not scrub the marker files, so they are rewritten instead. */
+        /* The store does not scrub these files, so they are rewritten instead. */
         marker_refresh(&n->quarantine.conflict);
         marker_refresh(&n->divergence.stage);
+        promise_file_refresh(n);
     }
     s->state = SCRUB_READING;
     s->due_us = UINT64_MAX;

@@ -106,7 +106,7 @@ static enum err create_file(struct node *n, struct errmsg *errmsg)
 enum err promise_file_open(struct node *n, struct promise_history history, struct errmsg *errmsg)
 {
     struct promise_file *f = &n->promise_file;
-    *f = (struct promise_file){.n = n, .retry_us = UINT64_MAX};
+    *f = (struct promise_file){.retry_us = UINT64_MAX};
     if (n->options.is_offline) {
         return ERR_OK;
     }
@@ -136,40 +136,44 @@ enum err promise_file_open(struct node *n, struct promise_history history, struc
 
 /* ---- Updates --------------------------------------------------------------------------------- */
 
-static struct promise_file *file_of_job(struct executor_job *job)
+static void submit(struct node *n, struct promise_job *job, struct executor_job steps,
+                   uint64_t duration_us)
 {
-    return (struct promise_file *)((char *)job - offsetof(struct promise_file, job));
+    *job =
+        (struct promise_job){.job = steps, .n = n, .is_pending = true, .duration_us = duration_us};
+    executor_submit(n->ports.disk, &job->job);
 }
 
 /* Runs on the disk thread. */
-static void run_write(struct executor_job *job)
+static void run_update(struct executor_job *job)
 {
-    struct promise_file *f = file_of_job(job);
-    f->job_result = promise_file_write(f->n->ports.fs, f->job_duration_us, NULL);
+    struct promise_job *update = (struct promise_job *)job;
+    update->result = promise_file_write(update->n->ports.fs, update->duration_us, NULL);
 }
 
-static void on_written(struct executor_job *job)
+static void on_updated(struct executor_job *job)
 {
-    struct promise_file *f = file_of_job(job);
-    f->write_error = f->job_result;
+    struct promise_job *update = (struct promise_job *)job;
+    struct node *n = update->n;
+    struct promise_file *f = &n->promise_file;
+    f->write_error = update->result;
     if (f->write_error != ERR_OK) { /* The health monitor logs it. */
-        f->retry_us = node_now(f->n) + RETRY_US;
+        f->retry_us = node_now(n) + RETRY_US;
         return;
     }
-    f->recorded_us = f->job_duration_us;
-    f->promised_us = f->job_duration_us;
+    update->is_pending = false;
+    f->recorded_us = update->duration_us;
+    f->promised_us = update->duration_us;
     f->defect = NULL;
-    node_turn(f->n,
-              &(struct raft_event){.type = RAFT_EVENT_PROMISE_RECORDED, .now_us = node_now(f->n)});
+    node_turn(n, &(struct raft_event){.type = RAFT_EVENT_PROMISE_RECORDED, .now_us = node_now(n)});
 }
 
 void promise_file_record(struct node *n, uint64_t duration_us)
 {
     struct promise_file *f = &n->promise_file;
     f->retry_us = UINT64_MAX;
-    f->job_duration_us = duration_us;
-    f->job = (struct executor_job){.run = run_write, .done = on_written};
-    executor_submit(n->ports.disk, &f->job);
+    submit(n, &f->update, (struct executor_job){.run = run_update, .done = on_updated},
+           duration_us);
 }
 
 uint64_t promise_file_deadline(const struct node *n)
@@ -180,6 +184,39 @@ uint64_t promise_file_deadline(const struct node *n)
 void promise_file_tick(struct node *n, uint64_t now_us)
 {
     if (now_us >= n->promise_file.retry_us) {
-        promise_file_record(n, n->promise_file.job_duration_us);
+        promise_file_record(n, n->promise_file.update.duration_us);
+    }
+}
+
+/* ---- Repair ---------------------------------------------------------------------------------- */
+
+/* Runs on the disk thread. */
+static void run_repair(struct executor_job *job)
+{
+    struct promise_job *repair = (struct promise_job *)job;
+    const struct fs_port *fs = repair->n->ports.fs;
+    uint64_t found_us = 0;
+    if (promise_file_read(fs, &found_us) != ERR_OK || found_us != repair->duration_us) {
+        repair->result = promise_file_write(fs, repair->duration_us, NULL);
+    }
+}
+
+static void on_repaired(struct executor_job *job)
+{
+    struct promise_job *repair = (struct promise_job *)job;
+    repair->is_pending = false;
+    if (repair->result != ERR_OK) { /* The next scrub tries again. */
+        log_warn(repair->n->ports.log, "cannot repair a damaged file", log_text("file", file_name),
+                 log_text("err", err_message(repair->result)));
+    }
+}
+
+void promise_file_refresh(struct node *n)
+{
+    struct promise_file *f = &n->promise_file;
+    /* A repair that ran after a pending update would bring back the previous duration. */
+    if (f->recorded_us != 0 && !f->update.is_pending && !f->repair.is_pending) {
+        submit(n, &f->repair, (struct executor_job){.run = run_repair, .done = on_repaired},
+               f->recorded_us);
     }
 }

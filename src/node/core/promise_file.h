@@ -8,18 +8,24 @@
 
 #include "node/node.h"
 
-struct promise_file {
+/* The disk thread owns a job while it runs. */
+struct promise_job {
+    struct executor_job job; /* Must be first. */
     struct node *n;
+    bool is_pending; /* From the request until the end of the last attempt. */
+    uint64_t duration_us;
+    enum err result;
+};
+
+struct promise_file {
     uint64_t recorded_us; /* Duration in the file, or 0 if it has none. */
     uint64_t promised_us; /* Duration that the quiet period has to cover. */
     /* Why the duration is unknown, such as "damaged", or NULL. Static. */
     const char *defect;
-    enum err write_error; /* Result of the last write. */
-    uint64_t retry_us;    /* Time to repeat a failed write, or UINT64_MAX. */
-    /* The disk thread owns the remaining fields during a write. */
-    struct executor_job job;
-    uint64_t job_duration_us;
-    enum err job_result;
+    enum err write_error;      /* Result of the last write. */
+    uint64_t retry_us;         /* Time to repeat a failed write, or UINT64_MAX. */
+    struct promise_job update; /* Writes the duration that the core has requested. */
+    struct promise_job repair; /* Restores recorded_us. */
 };
 
 /* Reads the file, and blocks. Errors: NOT_FOUND, CORRUPT, and those of the file system. */
@@ -38,6 +44,8 @@ struct promise_history {
 enum err promise_file_open(struct node *n, struct promise_history history, struct errmsg *errmsg);
 /* Executes raft_effects.record_us in the background. */
 void promise_file_record(struct node *n, uint64_t duration_us);
+/* Writes the file again in the background if it has been damaged or deleted. */
+void promise_file_refresh(struct node *n);
 uint64_t promise_file_deadline(const struct node *n);
 void promise_file_tick(struct node *n, uint64_t now_us);
 

@@ -3,7 +3,8 @@
 
 Each trial starts from an image of a stopped cluster, and damages the files of n2, which is either stopped, or
 running and then scrubbed and killed. n2 and n3 then start without n1, so if n3 lags, n2 has the only available
-copy of the latest writes. The damage must be harmless, be repaired, or be refused with a remedy that works."""
+copy of the latest writes. The damage must be harmless, be repaired, or be refused with a remedy that works.
+Only the loss of the promise record makes n2 wait for a leader."""
 import collections
 import ctypes
 import itertools
@@ -21,6 +22,7 @@ from joined_cluster import JoinedCluster, find_token  # noqa: E402
 from scheduling import slow, suite  # noqa: E402
 
 HARMLESS, REPAIRED, REFUSED = "harmless", "repaired", "refused"
+DELAYED = "delayed"  # The node does not vote until a leader makes contact.
 COPY = ".mk-new-copy-"
 
 # `patterns` are globs, and `part` selects among the matches of each. `stopped` and `running` are the expected
@@ -46,8 +48,9 @@ KINDS = {
         "files/queues/[!.]*.results files/service-*.unmanaged", HARMLESS, HARMLESS
     ),
     "scripts' copies": Kind(f"files/queues/{COPY}* files/{COPY}service-*", HARMLESS, HARMLESS),
+    "promise": Kind("promise", DELAYED, HARMLESS),
     "conveniences": Kind(
-        """lock watermark addresses names promise crashes removed wal/*.spare snapshot/changes
+        """lock watermark addresses names crashes removed wal/*.spare snapshot/changes
         files/.mk-history files/.mk-running files/.mk-exits files/.mk-failure-output
         files/.mk-witness files/.mk-app-crashes files/.mk-trace/* files/.mk-output/*.app files/.mk-output/*/*""",
         HARMLESS,
@@ -244,6 +247,10 @@ class Trials(unittest.TestCase):
             if code in problems
         )
 
+    def is_voting_delayed(self):
+        problem = self.n2.problems().get("vote_delayed")
+        return problem is not None and "/promise is " in problem["cause"]
+
     def scrub(self, is_repaired):
         """Checks whether the node has repaired anything since it started."""
         self.n2.cli("scrub")
@@ -299,6 +306,9 @@ class Trials(unittest.TestCase):
         if refusal:
             self.apply_remedy(refusal)
         else:
+            self.assertEqual(self.is_voting_delayed(), expected == DELAYED)
+            if expected == DELAYED:
+                self.start(self.n1)
             self.n3.put("later")
             self.wait_for_local_app()
             self.wait_for_hook(allows_gap=is_running and "segment" in name)
@@ -313,6 +323,8 @@ class Sample(Trials):
         self.create_image(is_lagging=True)
         self.run_trial("manager's files", "truncate", is_running=False)
         self.run_trial("conveniences", "flip", is_running=False)
+        self.run_trial("promise", "flip", is_running=False)
+        self.run_trial("promise", "delete", is_running=True)
         self.run_trial("snapshot", "zero", is_running=True)
         self.run_trial("diverged", "flip", is_running=False)
 

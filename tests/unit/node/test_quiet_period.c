@@ -359,6 +359,21 @@ static void contact_with_a_leader_ends_the_wait_for_good(void **ctx)
     rig_end(c);
 }
 
+static void scrub_repairs_the_record(void **ctx)
+{
+    (void)ctx;
+    for (enum damage damage = 0; damage < DAMAGES; damage++) {
+        struct cluster *c = start(LONG_US);
+        restart_followers(c, SHORT_US);
+        for (uint32_t host = 0; host < 3; host++) {
+            damage_record(c, host, damage);
+            assert_rejected(rig_call(c, host, "scrub", "[]"), ERR_OK);
+        }
+        assert_in_range(measure_failover(c, SHORT_US), LONG_US, 2 * LONG_US);
+        rig_end(c);
+    }
+}
+
 static void cluster_of_one_waits_only_for_its_present_timeout(void **ctx)
 {
     (void)ctx;
@@ -479,6 +494,7 @@ int main(void)
         cmocka_unit_test(damaged_record_means_the_longest_wait),
         cmocka_unit_test(longest_wait_ends_and_the_record_is_repaired),
         cmocka_unit_test(contact_with_a_leader_ends_the_wait_for_good),
+        cmocka_unit_test(scrub_repairs_the_record),
         cmocka_unit_test(cluster_of_one_waits_only_for_its_present_timeout),
         cmocka_unit_test(last_member_of_a_larger_cluster_still_waits),
         cmocka_unit_test(directory_from_before_the_record_needs_none),
