@@ -132,10 +132,11 @@ void entry_end_command(const struct entry_origin *origin, struct buffer *out)
     }
 }
 
-bool entry_has_fence_key(struct bytes payload)
+bool entry_has_fence(struct bytes payload)
 {
     struct reader r = reader_of(payload);
-    return read_array(&r) == FIELDS_WITH_FENCE_KEY;
+    read_array(&r);
+    return reader_peek(&r) == WIRE_UINT && read_u64(&r) != 0;
 }
 
 struct bytes entry_command(struct bytes payload, struct entry_origin *out)

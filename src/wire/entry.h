@@ -56,13 +56,13 @@ const char *entry_kind_name(enum entry_kind kind);
 /* Context in which a command was proposed. */
 struct entry_origin {
     uint64_t fence; /* a fencing token; 0: none */
-    /* Key that was created at index `fence`; empty for a leadership token. */
+    /* Names the holders of the fence (wire/fence.h); empty for a leadership token. */
     struct bytes fence_key;
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
     bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };
-/* Returns true if the payload of an ENTRY_COMMAND has a fence key, without scanning the command. */
-bool entry_has_fence_key(struct bytes payload);
+/* Returns true if the payload of an ENTRY_COMMAND has a fence, without scanning the command. */
+bool entry_has_fence(struct bytes payload);
 
 /* These encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]],
  * [fence, [cmd, args], user, is_admin] or [fence, [cmd, args], user, is_admin, fence_key]. The

@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/hex.h"
+#include "base/match.h"
 #include "wire/writer.h"
 
 /* Parses a positive decimal number. Unlike strtoull(), rejects a sign or leading white space. */
@@ -72,4 +74,77 @@ bool fence_tenure_parse(struct bytes key, uint64_t *out)
     *out = strtoull(text + number_at, NULL, 10);
     /* strtoull() is lenient, so the key is accepted only if formatting the number reproduces it. */
     return bytes_is(key, fence_tenure_format(*out, text));
+}
+
+/* Removes the prefix from the text, or returns false if the text does not start with it. */
+static bool skip_prefix(struct bytes *text, const char *prefix)
+{
+    if (!starts_with(*text, prefix)) {
+        return false;
+    }
+    const size_t size_bytes = strlen(prefix);
+    *text = bytes_of(text->data + size_bytes, text->size - size_bytes);
+    return true;
+}
+
+/* Removes the text up to and including the first separator, and stores what precedes it in out. */
+static bool take_field(struct bytes *text, char separator, struct bytes *out)
+{
+    const uint8_t *end = text->size > 0 ? memchr(text->data, separator, text->size) : NULL;
+    if (end == NULL) {
+        return false;
+    }
+    *out = bytes_of(text->data, (size_t)(end - text->data));
+    *text = bytes_of(end + 1, text->size - out->size - 1);
+    return true;
+}
+
+bool fence_attempt_parse(struct bytes key, struct buffer *queue, struct buffer *id)
+{
+    struct bytes queue_digits;
+    return skip_prefix(&key, "attempt/") && take_field(&key, '/', &queue_digits) &&
+           hex_read(queue_digits, queue) && hex_read(key, id);
+}
+
+/* Removes a positive number and the comma that follows it. */
+static bool take_number(struct bytes *text, uint64_t *out)
+{
+    char digits[sizeof "18446744073709551615"] = "";
+    struct bytes field;
+    if (!take_field(text, ',', &field) || field.size >= sizeof digits) {
+        return false;
+    }
+    memcpy(digits, field.data, field.size);
+    return strlen(digits) == field.size && parse_token(digits, out);
+}
+
+struct fence_holders fence_holders_of(uint64_t token, struct bytes key)
+{
+    struct fence_holders holders = {.token = token, .rest = key};
+    holders.is_list = skip_prefix(&holders.rest, "all/");
+    return holders;
+}
+
+/* Removes a key from the list, and then the token of the next holder if there is one. */
+static bool take_listed_key(struct fence_holders *holders, struct bytes *out)
+{
+    struct bytes *rest = &holders->rest;
+    uint64_t size_bytes;
+    if (!take_number(rest, &size_bytes) || size_bytes > rest->size) {
+        return false;
+    }
+    *out = bytes_of(rest->data, size_bytes);
+    *rest = bytes_of(rest->data + size_bytes, rest->size - size_bytes);
+    return rest->size == 0 || (skip_prefix(rest, ",") && take_number(rest, &holders->token));
+}
+
+bool fence_holders_next(struct fence_holders *holders, struct fence_holder *out)
+{
+    if (holders->token == 0 || holders->is_malformed) {
+        return false;
+    }
+    *out = (struct fence_holder){.token = holders->token, .key = holders->rest};
+    holders->token = 0;
+    holders->is_malformed = holders->is_list && !take_listed_key(holders, &out->key);
+    return !holders->is_malformed;
 }

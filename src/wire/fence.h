@@ -1,5 +1,15 @@
-/* Text form of fencing tokens. "TOKEN" is a leadership token, valid for any state machine.
- * "LOCK:TOKEN" is a kv lock token. */
+/* Text form of fencing tokens and of fence keys. "TOKEN" is a leadership token, valid for any state
+ * machine. "LOCK:TOKEN" is a kv lock token.
+ *
+ * A fence key names the holder of a token, or several holders:
+ *
+ *   lock/...                              the kv key of a lock or singleton
+ *   run/sNUMBER                           a tenure of leader-only work
+ *   attempt/QUEUE/ID                      the attempt of a run; QUEUE and ID are hexadecimal
+ *   all/SIZE,KEY,TOKEN,SIZE,KEY...        several such keys. The first has the token of the fence.
+ *
+ * Programs put these keys into URLs, so the forms add no character that needs escaping there.
+ * lua/moonkeeper/api/lease/fence.lua formats the last two. */
 #ifndef MK_WIRE_FENCE_H
 #define MK_WIRE_FENCE_H
 
@@ -28,8 +38,7 @@ static inline bool fence_is_option(const struct fence *f)
 /* Writes the "fence" key and value, unless the fence is empty. */
 void fence_write(const struct fence *f, struct buffer *out);
 
-/* A tenure of leader-only work has a number, and the fence key "run/sNUMBER". See
- * node/requests/tenures.h. */
+/* Tenures are described in node/requests/tenures.h. */
 enum { FENCE_TENURE_KEY_BYTES = 32 };
 /* Replaces the token of an ended tenure in the log. No leadership has this token. */
 #define FENCE_TENURE_ENDED ((uint64_t)INT64_MAX)
@@ -38,5 +47,29 @@ enum { FENCE_TENURE_KEY_BYTES = 32 };
 const char *fence_tenure_format(uint64_t tenure, char out[FENCE_TENURE_KEY_BYTES]);
 /* Returns false if the fence key does not name a tenure. */
 bool fence_tenure_parse(struct bytes key, uint64_t *out);
+
+/* First cluster version in which a fence key can name an attempt or several holders. */
+enum { FENCE_HOLDERS_CLUSTER_VERSION = 8 };
+
+/* Appends the queue's name and the run's ID to the buffers. Returns false if the fence key does not
+ * name an attempt; the contents of the buffers are then unspecified. */
+bool fence_attempt_parse(struct bytes key, struct buffer *queue, struct buffer *id);
+
+struct fence_holder {
+    uint64_t token;
+    struct bytes key; /* Borrowed from the fence key. */
+};
+
+/* An iterator over the holders of a fence. */
+struct fence_holders {
+    uint64_t token;    /* Token of the next holder; 0 after the last one. */
+    struct bytes rest; /* The part of the fence key that has not been read. */
+    bool is_list;
+    bool is_malformed; /* Set when the iteration has stopped before the end of the list. */
+};
+
+struct fence_holders fence_holders_of(uint64_t token, struct bytes key);
+/* Stores the next holder in out. Returns false if there is none, or if the list is malformed. */
+bool fence_holders_next(struct fence_holders *holders, struct fence_holder *out);
 
 #endif

@@ -39,8 +39,9 @@ const struct reason reasons[] = {
      "the fence belongs to an earlier leadership"},
     {"run_ended", ERR_FENCED, "stale fence: this run of the leader-only work has ended",
      "the fence belongs to an earlier run of leader-only work under the current leader"},
-    {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
-     "the fence belongs to a former holder of a lock or singleton"},
+    {"not_holder", ERR_FENCED, "stale fencing token: the * is no longer *",
+     "the fence belongs to a former holder of a lock or singleton, or to an attempt that has "
+     "ended"},
     {"closed", ERR_UNREACHABLE, NULL, "a socket is closed, or its peer has finished sending"},
     {"invalid_url", ERR_INVALID, NULL, "the URL of an HTTP request is unusable"},
     {NULL, ERR_OK, NULL, NULL},

@@ -15,7 +15,7 @@
 --               from the submission: key, keep, retries, timeout_ms, placement, owner
 --   serial      slot, slot_ms, expires_ms, requested_by
 --   attempted   node, token, started_ms; after the result: outcome, error, code, signal, duration_ms, lost
---   unfinished  avoid and is_last, which place the next attempt
+--   unfinished  avoid, is_last and has_retries, which place the next attempt
 --   queued      timer and due_ms, or is_in_lane, or ready_ms
 --   running     lease; once it is asked to end: stop, canceled_by
 --   finished    outcome, ended_ms, canceled_by, shelf, position, bytes
@@ -29,7 +29,8 @@
 --   runs[id]                the small part of a run, which each transition rewrites
 --   inputs[id], outputs[id] { args, argv } and { result, output }, which no transition reads
 --   keys[text]              run IDs by kind and idempotency key
---   classes[key]            { kind, placement, avoid, is_last, since_ms, count, rank }: see class_key()
+--   classes[key]            { kind, placement, has_retries, avoid, is_last, since_ms, count, rank }: see
+--                           class_key()
 --   ranks[rank]             keys of the classes, by priority and then by the age of their first run
 --   ready[key][sequence]    IDs of the runs of a class
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
@@ -535,10 +536,10 @@ end
 
 -- ---- queued runs ---------------------------------------------------------------------------------
 
--- Returns the key of a run's class. The ready runs that need the same nodes form a class. Only
--- those of version 1 can have a `label`.
+-- Returns the key of a run's class. The ready runs that need the same nodes and the same kind of lease
+-- form a class. Only those of version 1 can have a `label`.
 local function class_key(run)
-  if not run.placement and not run.avoid then
+  if not run.placement and not run.avoid and run.has_retries == nil then
     return run.kind .. "\n"
   end
   local placement = run.placement or {}
@@ -547,7 +548,8 @@ local function class_key(run)
     table.concat(placement.nodes or {}, "\t"),
     table.concat(placement.labels or {}, "\t"),
     placement.label or "",
-    tostring(placement.exclusive),
+    tostring(placement.exclusive)
+      .. (run.has_retries == nil and "" or "\t" .. tostring(run.has_retries)),
     table.concat(run.avoid or {}, "\t"),
     run.is_last and "last",
   }, "\n")
@@ -566,10 +568,17 @@ end
 
 -- Adds a run to its class, from which nodes can claim it.
 local function make_ready(ctx, id, run)
+  -- The class has its own field, because the runs that an earlier version has queued keep their class.
+  run.has_retries = run.retries and run.retries > 0
   local key = class_key(run)
   if not edit_record(ctx, "classes", key) then
-    ctx.classes[key] =
-      copy { kind = run.kind, placement = run.placement, avoid = run.avoid, count = 0 }
+    ctx.classes[key] = copy {
+      kind = run.kind,
+      placement = run.placement,
+      has_retries = run.has_retries,
+      avoid = run.avoid,
+      count = 0,
+    }
     if run.avoid then
       ctx.classes[key].is_last, ctx.classes[key].since_ms = run.is_last, ctx.now_ms
     end
@@ -637,7 +646,7 @@ function finish_run(ctx, id, run, outcome, reason)
   local kind = kind_of(ctx, run)
   run.state, run.outcome, run.ended_ms, run.error =
     STATE_OF[outcome], outcome, ctx.wall_ms, reason or run.error
-  run.stop, run.avoid, run.is_last, run.due_ms = nil, nil, nil, nil
+  run.stop, run.avoid, run.is_last, run.has_retries, run.due_ms = nil, nil, nil, nil, nil
   count_outcome(kind, outcome, 1)
   kind.last = { outcome = outcome, slot_ms = run.slot_ms, ended_ms = ctx.wall_ms, reason = reason }
   if run.state == "failed" then
@@ -1982,6 +1991,7 @@ local PRIVATE_FIELDS = {
   "ready_ms",
   "keep",
   "is_last",
+  "has_retries",
 }
 
 -- Returns an mk.Run.
@@ -2015,6 +2025,13 @@ local function get_run(queue, args)
     return { version = 1 }
   end
   return describe_run(queue, args.id, run)
+end
+
+-- { id } -> { token }, or {} if the run has no running attempt. Every node runs this query for each write
+-- that an attempt fences, so it reads neither the input nor the output.
+local function get_running_attempt(queue, args)
+  local run = queue.runs[args.id]
+  return { token = run and run.state == "running" and run.token or nil }
 end
 
 -- { kind, state, after } -> { runs, next }, in order of ID
@@ -2248,7 +2265,7 @@ end
 
 return {
   name = "mk.jobs",
-  version = 4,
+  version = 5,
   init = function(st)
     st.queues, st.timers = {}, {}
     init_retention(st)
@@ -2257,8 +2274,10 @@ return {
     if from < 3 then
       migrate_retention(st)
     end
-    for _, queue in pairs(st.queues) do
-      queue.leftovers = {}
+    if from < 4 then
+      for _, queue in pairs(st.queues) do
+        queue.leftovers = {}
+      end
     end
   end,
   wake = wake,
@@ -2293,6 +2312,7 @@ return {
     input = queue_query("id", function(queue, args)
       return queue.inputs[args.id] or {}
     end),
+    running_attempt = queue_query("id", get_running_attempt),
     started = queue_query("after", list_started),
     leases = queue_query("", list_leases),
     attempts = queue_query("lease after", list_attempts),

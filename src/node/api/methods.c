@@ -8,7 +8,7 @@
 
 #define OPTIONS_OF_PROPOSE                                                          \
     "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
-    "fence_key (key of the lock ticket, singleton or run that holds the token); "   \
+    "fence_key (key of a lock ticket or singleton, or $MOONKEEPER_FENCE_KEY); "     \
     "idempotency_key; batchable (allow a short delay for batching)"
 #define OPTIONS_OF_QUERY                                                     \
     "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \

@@ -135,11 +135,9 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     };
     struct entry_origin origin;
     command.payload = entry_command(e->payload, &origin);
-    /* State machines take meta.fence for a leadership token, so the token of a lock is withheld. */
-    command.fence = origin.fence_key.size == 0 ? origin.fence : 0;
     command.user = origin.is_admin ? (struct bytes){0} : origin.user;
     command.admin = origin.is_admin ? origin.user : (struct bytes){0};
-    enum err err = fence_check(n, &origin, &command.at, errmsg);
+    enum err err = fence_check(n, &origin, &command.at, &command.fence, errmsg);
     if (err != ERR_OK) {
         return err;
     }

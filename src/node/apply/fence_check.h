@@ -1,8 +1,12 @@
 /* Checks the fence of a command when the command is applied. Private to src/node.
  *
- * A fence without a key is a leadership token. A fence with a key belongs to a lock or singleton:
- * it is valid while the holder's key exists and was created at the index that the token names. The
- * leader resolves the key of a tenure before it appends the command (requests/tenures.h). */
+ * A fence without a key is a leadership token. A fence with a key (wire/fence.h) is valid if none of
+ * its holders has been replaced:
+ *
+ *   lock or singleton   Its key exists, and was created at the index that the token names.
+ *   attempt             It is the running attempt of its run.
+ *   tenure              Its token dates from the current leadership. The leader has checked the
+ *                       tenure itself when it appended the command (requests/tenures.h). */
 #ifndef MK_NODE_APPLY_FENCE_CHECK_H
 #define MK_NODE_APPLY_FENCE_CHECK_H
 
@@ -12,13 +16,15 @@
 
 struct node;
 
-/* Returns ERR_OK if the origin has no fence or a valid one. Errors: FENCED; IO if the state machine
- * has run out of memory. */
+/* Returns ERR_OK if the origin has no fence or a valid one. Sets leader_token to the token of the
+ * leadership if the leader or its work is among the holders, and otherwise to 0. Errors: FENCED;
+ * BUSY during a migration of the queues; IO if a state machine has run out of memory. */
 enum err fence_check(struct node *n, const struct entry_origin *origin,
-                     const struct machine_position *at, struct errmsg *errmsg);
+                     const struct machine_position *at, uint64_t *leader_token,
+                     struct errmsg *errmsg);
 
 /* Checks that a user may propose a command with this origin now. user is NULL for a script.
- * Errors: INVALID, DENIED. */
+ * Errors: INVALID, TOO_LARGE, DENIED. */
 enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg);
 
