@@ -11,6 +11,7 @@ local history = require "moonkeeper.api.history"
 local http = require "moonkeeper.api.http"
 local json = require "moonkeeper.api.json"
 local kv = require "moonkeeper.api.kv"
+local leader_start = require "moonkeeper.api.lease.leader_start"
 local lease = require "moonkeeper.api.lease"
 local lifecycle = require "moonkeeper.api.lifecycle"
 local lock = require "moonkeeper.api.lock"
@@ -95,11 +96,13 @@ function mk.command(name, fn, opts)
   return require "moonkeeper.api.command"(name, fn, opts)
 end
 
--- Each tenure of the leader-only work in a deployed app's declaration runs through this function,
--- which receives (name, fn, holder). It makes work that a version adds wait for the work that the
--- version removes.
-core.wrap_declared_leader_work(function(...)
-  return require("moonkeeper.singleton.succession").run_leader_work(...)
+-- Each tenure of leader-only work runs through this function. Work in a deployed app's declaration
+-- first waits for the work that its version removes.
+core.wrap_leader_work(function(fn, start)
+  if start.is_declared then
+    require("moonkeeper.singleton.succession").wait_for_leader_work(start.name)
+  end
+  return leader_start(fn, start)
 end)
 
 -- Reading a misspelled name of the API raises an error that suggests the correct one. mk.saved is

@@ -57,6 +57,7 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   step_down []
  *   changes [prefix, from, timeout_ms]; a nil prefix selects the keys that scripts are watching
  *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
+ *   tenure_token [tenure, term] -> token; see node/requests/tenures.h
  *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
  *
  * The host also sends five internal requests.
@@ -130,17 +131,22 @@ struct script_delivery {
     bool is_gap;          /* the entries were no longer available */
 };
 
+/* A tenure of leader-only work, a holder of a lock or singleton, or an attempt of a queue. */
+struct script_run {
+    const char *work; /* Name that it shares with the runs that replace it. */
+    const char *key;  /* Its fence key. */
+    uint64_t token;
+};
+
 /* Optional callbacks for the simulator. Except for accepts_reply, they run inside script_host_run()
  * and may call no host function other than script_host_call_site(). */
 struct script_observer {
     void *ctx;
     /* Called before each time slice of a leader-only task. */
     void (*leader_work)(void *ctx, uint64_t token);
-    /* Called when a tenure of leader-only work or the holder of a lock or singleton starts. work is
-     * "APP/NAME" for the former, and the holder's key for the latter. */
-    void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
+    void (*run_started)(void *ctx, const struct script_run *run);
     /* Called for each request of a leader-only task. */
-    void (*run_request)(void *ctx, const char *work, const struct script_request *request);
+    void (*run_request)(void *ctx, uint64_t leader_token, const struct script_request *request);
     /* Called when a commit hook has handled, or an operator has skipped, an entry or a gap. */
     void (*commit)(void *ctx, const struct script_delivery *delivery);
     /* Called for host-generated events, such as error, shutdown and mk.emit events. */
@@ -493,6 +499,7 @@ struct script_view {
      * Zero while no commit hook is registered. */
     uint64_t aging_index;
     uint32_t quorum;
+    uint32_t cluster_version;
     bool is_catching_up; /* the node has not yet applied all entries committed before startup */
     bool is_stopping;    /* a graceful shutdown has begun, perhaps not yet for the scripts */
     bool leader_ready;   /* leader has applied its no-op entry */

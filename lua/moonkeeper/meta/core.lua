@@ -147,6 +147,10 @@ function core.cluster_call(...) end
 ---@return any ...
 function core.cluster_time_ms(...) end
 
+-- cluster_version() -> the cluster version that this node has applied (src/script/api/node.c)
+---@return any ...
+function core.cluster_version(...) end
+
 -- config() -> the app's initial configuration; the same table every time (src/script/api/app.c)
 ---@return any ...
 function core.config(...) end
@@ -173,8 +177,8 @@ function core.crypto.random_bytes(...) end
 ---@return any ...
 function core.current(...) end
 
--- current_lead() -> the handle and the name of the work that the current task belongs to, or nil
--- (src/script/api/lead.c)
+-- current_lead(task?) -> the handle and the name of the work that the task, by default the current
+-- one, belongs to, or nil (src/script/api/lead.c)
 ---@return any ...
 function core.current_lead(...) end
 
@@ -623,9 +627,13 @@ function core.observe(...) end
 ---@return any ...
 function core.observe_failure(...) end
 
--- observe_lease(name, is_held, key?, token?): see script_observer (src/script/api/node.c)
+-- observe_lease(name, is_held): see script_observer (src/script/api/node.c)
 ---@return any ...
 function core.observe_lease(...) end
+
+-- observe_run(work, key, token): see script_observer (src/script/api/node.c)
+---@return any ...
+function core.observe_run(...) end
 
 -- observe_task(task, observer): calls observer.on_spawn(child) when the task spawns a child other than
 -- a daemon. If the task returns, a join yields the results of observer.on_join(task, ...) instead of
@@ -850,7 +858,8 @@ function core.saved(...) end
 ---@return any ...
 function core.schedule(...) end
 
--- set_cleaner(task, limit_ms) -> process scope of the current tenure (src/script/api/lead.c)
+-- set_cleaner(task, limit_ms) -> process scope of the current tenure, token of its leadership
+-- (src/script/api/lead.c)
 ---@return any ...
 function core.set_cleaner(...) end
 
@@ -1016,6 +1025,11 @@ function core.start_daemon(...) end
 ---@return any ...
 function core.start_shared(...) end
 
+-- start_tenure(token) -> the handle of the current tenure, which now has that token
+-- (src/script/api/lead.c)
+---@return any ...
+function core.start_tenure(...) end
+
 -- starts_with_node() -> true if a local app has started the current task while the node was starting,
 -- and the task has not waited since (src/script/api/hook.c)
 ---@return any ...
@@ -1106,9 +1120,9 @@ function core.withdraw_timeouts(...) end
 ---@return any ...
 function core.work_id(...) end
 
--- wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder)
+-- wrap_leader_work(wrapper): each tenure of leader-only work calls wrapper(fn, start)
 -- (src/script/api/lead.c)
 ---@return any ...
-function core.wrap_declared_leader_work(...) end
+function core.wrap_leader_work(...) end
 
 return core

@@ -149,6 +149,7 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "cancel_read", .handle = cancel_read, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "tenures", .handle = tenures_report, .ignores_user = true},
+    {.name = "tenure_token", .handle = tenures_issue_token, .ignores_user = true},
     {.name = "route_denied", .handle = record_route_denial, .ignores_user = true},
     {.name = "credential_refused", .handle = record_refused_credential, .ignores_user = true},
     {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},

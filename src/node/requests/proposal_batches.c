@@ -56,7 +56,7 @@ static void batch_add_entry(struct node *n, const struct entry *e)
 /* Adds a local or forwarded proposal. Rewrites e->payload if its fence must be resolved. */
 static void batch_add_proposal(struct node *n, struct entry *e)
 {
-    if (e->kind == ENTRY_COMMAND && entry_has_fence_key(e->payload)) {
+    if (e->kind == ENTRY_COMMAND && entry_has_fence(e->payload)) {
         e->payload = tenures_resolve_fence(n, e->payload);
     }
     batch_add_entry(n, e);

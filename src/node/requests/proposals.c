@@ -470,7 +470,7 @@ static void reply_applied(struct node *n, struct pending *x, enum session_verdic
 
 /* Returns false if the entry only shares its idempotency key with x. The leader may have rewritten
  * the fence; see tenures_resolve_fence(). */
-static bool is_copy_of(const struct entry *e, const struct pending *x)
+static bool is_copy_of(const struct node *n, const struct entry *e, const struct pending *x)
 {
     struct entry_origin logged, own;
     if (e->first_sent_ms != x->first_sent_ms) {
@@ -481,7 +481,11 @@ static bool is_copy_of(const struct entry *e, const struct pending *x)
     if (!bytes_equal(logged_command, own_command)) {
         return false;
     }
-    const bool fence_matches = logged.fence == own.fence || logged.fence == FENCE_TENURE_ENDED;
+    /* With the token of the current leadership, it was the state machine that rejected the command. */
+    const bool has_valid_fence =
+        logged.fence == n->apply.fencing_token && logged.fence_key.size == 0;
+    const bool fence_matches =
+        logged.fence == own.fence || logged.fence == FENCE_TENURE_ENDED || has_valid_fence;
     return fence_matches &&
            (logged.fence_key.size == 0 || bytes_equal(logged.fence_key, own.fence_key));
 }
@@ -522,7 +526,7 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
         on_record_missing(n, x);
         return;
     }
-    if (outcome->err == ERR_FENCED && x->keyed && !is_copy_of(e, x)) {
+    if (outcome->err == ERR_FENCED && x->keyed && !is_copy_of(n, e, x)) {
         /* The entry is another call with the same key, whose fence was outdated. The fence of this
          * call may still be valid. */
         return;

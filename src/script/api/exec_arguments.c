@@ -11,7 +11,6 @@
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "wire/fence.h"
 
 enum { ARGUMENTS_MAX = 4096 };
 /* Keeps the conversion of stop_ms to microseconds from overflowing. */
@@ -88,7 +87,7 @@ static struct strings push_argv(lua_State *L)
     return s;
 }
 
-enum { BUILTIN_VARIABLES = 6 }; /* the MOONKEEPER_* names in add_builtin_variables() */
+enum { BUILTIN_VARIABLES = 4 }; /* the MOONKEEPER_* names in add_builtin_variables() */
 
 static size_t strings_count(const char *const *strings)
 {
@@ -112,14 +111,6 @@ static void add_builtin_variables(lua_State *L, const struct task *task, struct 
     strings_add(L, s);
     lua_pushfstring(L, "MOONKEEPER_INDEX=%I", (LUAI_UACINT)view.last_applied);
     strings_add(L, s);
-    if (task->lead != NULL) {
-        lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
-        strings_add(L, s);
-        char key[FENCE_TENURE_KEY_BYTES];
-        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s",
-                        fence_tenure_format(task->lead->lead.tenure, key));
-        strings_add(L, s);
-    }
     const struct task *call = hook_enclosing_call(host->current);
     if (call != NULL) {
         const struct hook *hook = call->owner;

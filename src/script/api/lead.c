@@ -91,7 +91,7 @@ static int lead_index(lua_State *L)
     if (strcmp(key, "term") == 0) {
         lua_pushinteger(L, (lua_Integer)handle->term);
     } else if (strcmp(key, "token") == 0) {
-        lua_pushinteger(L, (lua_Integer)handle->token);
+        lua_pushinteger(L, (lua_Integer)handle->tenure_token);
     } else if (strcmp(key, "key") == 0) {
         char text[FENCE_TENURE_KEY_BYTES];
         lua_pushstring(L, fence_tenure_format(handle->tenure, text));
@@ -123,10 +123,12 @@ static int core_is_in_promotion(lua_State *L)
 
 /* ---- cleaners (lead/lead.h) ----------------------------------------------------------------- */
 
-/* current_lead() -> the handle and the name of the work that the current task belongs to, or nil */
+/* current_lead(task?) -> the handle and the name of the work that the task, by default the current
+ * one, belongs to, or nil */
 static int core_current_lead(lua_State *L)
 {
-    const struct task *task = thread_app(L)->host->current;
+    const struct task *task =
+        lua_isnoneornil(L, 1) ? thread_app(L)->host->current : api_check_task(L, 1);
     if (task == NULL || task->lead == NULL) {
         lua_pushnil(L);
         return 1;
@@ -136,7 +138,7 @@ static int core_current_lead(lua_State *L)
     return 2;
 }
 
-/* set_cleaner(task, limit_ms) -> process scope of the current tenure */
+/* set_cleaner(task, limit_ms) -> process scope of the current tenure, token of its leadership */
 static int core_set_cleaner(lua_State *L)
 {
     struct task *cleaner = luaL_checkudata(L, 1, TASK_TYPE);
@@ -148,7 +150,8 @@ static int core_set_cleaner(lua_State *L)
     }
     lead_set_cleaner(cleaner, hook, limit_us);
     lua_pushinteger(L, (lua_Integer)hook->lead.scope);
-    return 1;
+    lua_pushinteger(L, (lua_Integer)hook->lead.token);
+    return 2;
 }
 
 /* abandon_cleaner(task) */
@@ -203,8 +206,23 @@ static int core_is_declaring(lua_State *L)
     return 1;
 }
 
-/* wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder) */
-static int core_wrap_declared_leader_work(lua_State *L)
+/* ---- the start of a tenure ------------------------------------------------------------------- */
+
+/* start_tenure(token) -> the handle of the current tenure, which now has that token */
+static int core_start_tenure(lua_State *L)
+{
+    const lua_Integer token = luaL_checkinteger(L, 1);
+    const struct task *task = thread_app(L)->host->current;
+    if (task == NULL || task->lead == NULL || task->lead->lead.tenure_token != 0) {
+        return luaL_error(L, "no tenure is waiting to start");
+    }
+    lead_start_function(task->lead, (uint64_t)token);
+    lead_push_handle(L, &task->lead->lead);
+    return 1;
+}
+
+/* wrap_leader_work(wrapper): each tenure of leader-only work calls wrapper(fn, start) */
+static int core_wrap_leader_work(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     lua_settop(L, 1);
@@ -244,7 +262,8 @@ void api_lead_add(lua_State *L)
         {"reset_tenure_age", core_reset_tenure_age},
         {"is_deploying_settings", core_is_deploying_settings},
         {"is_declaring", core_is_declaring},
-        {"wrap_declared_leader_work", core_wrap_declared_leader_work},
+        {"start_tenure", core_start_tenure},
+        {"wrap_leader_work", core_wrap_leader_work},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

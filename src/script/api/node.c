@@ -116,7 +116,7 @@ static int core_emit_on_failure(lua_State *L)
     return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
 }
 
-/* observe_lease(name, is_held, key?, token?): see script_observer */
+/* observe_lease(name, is_held): see script_observer */
 static int core_observe_lease(lua_State *L)
 {
     const struct script_observer *observer = &thread_app(L)->host->options.observer;
@@ -125,9 +125,18 @@ static int core_observe_lease(lua_State *L)
     if (observer->lease != NULL) {
         observer->lease(observer->ctx, name, is_held);
     }
-    if (observer->run_started != NULL && is_held) {
-        observer->run_started(observer->ctx, luaL_checkstring(L, 3), true,
-                              (uint64_t)luaL_checkinteger(L, 4));
+    return 0;
+}
+
+/* observe_run(work, key, token): see script_observer */
+static int core_observe_run(lua_State *L)
+{
+    const struct script_observer *observer = &thread_app(L)->host->options.observer;
+    if (observer->run_started != NULL) {
+        const struct script_run run = {.work = luaL_checkstring(L, 1),
+                                       .key = luaL_checkstring(L, 2),
+                                       .token = (uint64_t)luaL_checkinteger(L, 3)};
+        observer->run_started(observer->ctx, &run);
     }
     return 0;
 }
@@ -194,6 +203,15 @@ static int core_status(lua_State *L)
     set_bool(L, "leader_ready", view.leader_ready);
     push_peers(L, &view);
     lua_setfield(L, -2, "peers");
+    return 1;
+}
+
+/* cluster_version() -> the cluster version that this node has applied */
+static int core_cluster_version(lua_State *L)
+{
+    struct script_view view;
+    inbox_view(&thread_app(L)->host->inbox, &view);
+    lua_pushinteger(L, view.cluster_version);
     return 1;
 }
 
@@ -294,8 +312,10 @@ void api_node_add(lua_State *L)
         {"notify", core_notify},
         {"emit_on_failure", core_emit_on_failure},
         {"observe_lease", core_observe_lease},
+        {"observe_run", core_observe_run},
         {"users_generation", core_users_generation},
         {"status", core_status},
+        {"cluster_version", core_cluster_version},
         {"position", core_position},
         {"is_leader", core_is_leader},
         {"is_node_stopping", core_is_node_stopping},

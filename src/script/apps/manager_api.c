@@ -163,7 +163,7 @@ static void push_leader_work(lua_State *L, const struct script_host *host, const
     set_bool(L, "has_stopped", hook->lead.has_stopped);
     set_bool(L, "awaits_predecessor", hook->calls == 0 && lead_has_tenure(hook->app, hook->name));
     const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
-    if (hook->call != NULL) {
+    if (lead_state(hook) == LEAD_RUNNING) {
         set_u64(L, "running_ms", age_ms);
     } else if (lead_state(hook) == LEAD_RETURNED) {
         set_u64(L, "done_ms", age_ms);

@@ -215,24 +215,32 @@ void lead_schedule(struct hook *hook)
 void lead_push_handle(lua_State *L, const struct lead *lead)
 {
     struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
-    *handle =
-        (struct lead_handle){.term = lead->term, .token = lead->token, .tenure = lead->tenure};
+    *handle = (struct lead_handle){.term = lead->term,
+                                   .token = lead->token,
+                                   .tenure = lead->tenure,
+                                   .tenure_token = lead->tenure_token};
     luaL_setmetatable(L, LEAD_TYPE);
 }
 
 const char lead_wrapper_key;
 
-/* Pushes the wrapper of declared work, or returns false. Stack: [-0, +0|1]. */
-static bool push_wrapper(lua_State *L)
+/* Pushes the table that describes a tenure to the wrapper. Stack: [-0, +1]. */
+static void push_start(lua_State *L, const struct hook *hook)
 {
-    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &lead_wrapper_key) == LUA_TFUNCTION) {
-        return true;
-    }
-    lua_pop(L, 1);
-    return false;
+    lua_createtable(L, 0, 5);
+    lua_pushstring(L, hook->name);
+    lua_setfield(L, -2, "name");
+    lua_pushinteger(L, (lua_Integer)hook->lead.tenure);
+    lua_setfield(L, -2, "tenure");
+    lua_pushinteger(L, (lua_Integer)hook->lead.term);
+    lua_setfield(L, -2, "term");
+    lua_pushinteger(L, (lua_Integer)(hook->app->host->leadership.since_us / 1000));
+    lua_setfield(L, -2, "elected_ms");
+    lua_pushboolean(L, hook->lead.is_declared);
+    lua_setfield(L, -2, "is_declared");
 }
 
-/* Spawns fn(handle), or wrapper(name, fn, handle) for declared work. Runs under app_protect(). */
+/* Spawns wrapper(fn, start). Runs under app_protect(). */
 static int spawn_tenure_task(lua_State *L)
 {
     struct hook *hook = lua_touserdata(L, 1);
@@ -241,18 +249,15 @@ static int spawn_tenure_task(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
     const int hook_index = lua_gettop(L);
-    const bool is_wrapped = hook->lead.is_declared && push_wrapper(L);
-    if (is_wrapped) {
-        lua_pushstring(L, hook->name);
-    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &lead_wrapper_key);
     lua_getiuservalue(L, hook_index, HOOK_UV_FUNCTION);
-    lead_push_handle(L, &hook->lead);
+    push_start(L, hook);
     struct task_spec spec = {.role = TASK_LEAD,
                              .lead = hook,
                              .where = where,
                              .on_finish = hook_on_call_finished,
                              .owner = hook};
-    hook->call = task_spawn(L, &spec, is_wrapped ? 3 : 1);
+    hook->call = task_spawn(L, &spec, 2);
     hook_restrict_call(L, hook);
     span_begin_run(hook->call, &hook->origin);
     hook->call->grace_us = hook->lead.grace_us;
@@ -352,7 +357,7 @@ static void begin_tenure(struct hook *hook)
     lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
     lead->tenure = ++host->leadership.last_tenure;
-    lead_observe_start(hook);
+    lead->tenure_token = 0;
     hook->calls++;
     hook->call_start_us = host_now_us(host);
     if (!app_protect_start(hook->app, spawn_tenure_task, hook)) {
@@ -360,6 +365,14 @@ static void begin_tenure(struct hook *hook)
         note_failure(hook, (struct task_stalls){0});
         retry_later(hook);
     }
+}
+
+void lead_start_function(struct hook *hook, uint64_t tenure_token)
+{
+    hook->lead.tenure_token = tenure_token;
+    /* The wait is no evidence that failing work has recovered. */
+    hook->call_start_us = host_now_us(hook->app->host);
+    lead_observe_start(hook);
 }
 
 void lead_dispatch(struct hook *hook)
@@ -462,7 +475,7 @@ enum lead_state lead_state(const struct hook *hook)
     const struct lead *lead = &hook->lead;
     const uint64_t token = hook->app->host->view.token;
     if (hook->call != NULL) {
-        return LEAD_RUNNING;
+        return lead->tenure_token != 0 ? LEAD_RUNNING : LEAD_WAITING;
     }
     if (lead->has_stopped) {
         return LEAD_STOPPED;

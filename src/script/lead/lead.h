@@ -6,8 +6,11 @@
  *
  * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish.
  *
- * Each call of the function is a tenure. After a tenure ends, no other starts with the same
- * token until the node has settled the fenced writes (node/requests/tenures.h).
+ * Each call of the function is a tenure. After a tenure ends, no other starts in the same
+ * leadership until the node has settled the fenced writes (node/requests/tenures.h). The task of a
+ * tenure begins in a wrapper (lua/moonkeeper/api/lease/leader_start.lua), which waits for the work
+ * of other nodes, and obtains the token that the function receives. Elsewhere in this module, the
+ * token is that of the leadership.
  *
  * A tenure that defers commands has a cleaner: a daemon task that outlasts the tenure and ends when
  * the commands have finished (lua/moonkeeper/api/lease/leader_tenure.lua). Transfers, reloads,
@@ -35,6 +38,7 @@ struct leadership {
     bool active; /* leader-only work may run, with this term and token */
     uint64_t term;
     uint64_t token;
+    uint64_t since_us;       /* when work was first allowed to run with this token */
     uint64_t view_token;     /* token in the last view, even if the work is not active */
     uint64_t lease_until_us; /* end of the lease when it was last found valid */
     uint64_t ended_token;    /* token of the leadership being transferred, or 0 */
@@ -55,7 +59,7 @@ enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
 /* State of a while_leader hook's work. */
 enum lead_state {
-    LEAD_WAITING, /* for the leadership, settle_ms or the end of an earlier tenure */
+    LEAD_WAITING, /* for the leadership, settle_ms, the end of an earlier tenure or a token */
     LEAD_RUNNING,
     LEAD_RETRYING, /* has failed, and awaits its next tenure */
     LEAD_RETURNED, /* does not run again during this leadership */
@@ -72,6 +76,7 @@ struct lead {
     uint64_t done_token;      /* the hook must not run again with this fencing token */
     uint64_t token;           /* token of the current or last tenure */
     uint64_t tenure;          /* number of that tenure */
+    uint64_t tenure_token;    /* its own token, or 0 while the wrapper waits */
     uint64_t scope;           /* process scope of that tenure */
     uint64_t term;            /* term of that tenure */
     uint64_t blocked_us;      /* start of the wait for cleanup without a known limit, or 0 */
@@ -92,9 +97,10 @@ struct lead_handle {
     uint64_t term;
     uint64_t token;
     uint64_t tenure;
+    uint64_t tenure_token;
 };
 
-/* Registry key of the argument of core.wrap_declared_leader_work(). */
+/* Registry key of the argument of core.wrap_leader_work(). */
 extern const char lead_wrapper_key;
 
 /* The part of a task that makes it a cleaner; zeroed in other tasks. */
@@ -124,6 +130,8 @@ void lead_stop(struct hook *hook, const char *reason);
 void lead_dispatch(struct hook *hook);
 /* Handles the reply to an internal request. Ignores unknown IDs. */
 void lead_on_reply(struct script_host *host, uint64_t id, enum err err);
+/* Gives the hook's tenure its token. The function of the work starts now. */
+void lead_start_function(struct hook *hook, uint64_t tenure_token);
 /* Handles completion of the callback and applies the on_error policy. */
 void lead_on_finished(struct hook *hook, const struct task *task);
 /* Returns conflict or exists if the function of the latest tenure has returned that error. */

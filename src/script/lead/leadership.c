@@ -158,6 +158,7 @@ static void on_leadership_gained(struct script_host *host)
     if (l->token != host->view.token) { /* The new token fences all earlier tenures. */
         l->has_unreported_end = false;
         l->report_id = 0;
+        l->since_us = host_now_us(host);
     }
     l->active = true;
     l->is_hurried = false;

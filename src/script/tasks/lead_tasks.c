@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "script/hooks/hook.h"
+#include "wire/fence.h"
 
 void lead_check_lease(struct script_host *host)
 {
@@ -18,28 +19,25 @@ void lead_check_lease(struct script_host *host)
 
 enum { WORK_NAME_BYTES = 512 };
 
-static const char *format_work(const struct hook *hook, char out[WORK_NAME_BYTES])
-{
-    snprintf(out, WORK_NAME_BYTES, "%s/%s", hook->app->name, hook->name);
-    return out;
-}
-
 void lead_observe_start(const struct hook *hook)
 {
     const struct script_observer *observer = &hook->app->host->options.observer;
-    char work[WORK_NAME_BYTES];
-    if (observer->run_started != NULL) {
-        const bool is_holder = false; /* of a lock or a singleton */
-        observer->run_started(observer->ctx, format_work(hook, work), is_holder, hook->lead.token);
+    if (observer->run_started == NULL) {
+        return;
     }
+    char work[WORK_NAME_BYTES], key[FENCE_TENURE_KEY_BYTES];
+    snprintf(work, sizeof work, "%s/%s", hook->app->name, hook->name);
+    const struct script_run run = {.work = work,
+                                   .key = fence_tenure_format(hook->lead.tenure, key),
+                                   .token = hook->lead.tenure_token};
+    observer->run_started(observer->ctx, &run);
 }
 
 void lead_observe_request(const struct hook *hook, const struct script_request *request)
 {
     const struct script_observer *observer = &hook->app->host->options.observer;
-    char work[WORK_NAME_BYTES];
     if (observer->run_request != NULL) {
-        observer->run_request(observer->ctx, format_work(hook, work), request);
+        observer->run_request(observer->ctx, hook->lead.token, request);
     }
 }
 

@@ -48,6 +48,7 @@ struct fixture {
     /* Optional request handler. If NULL, requests are queued. */
     void (*reply)(struct fixture *f, struct script_request *request);
     bool holds_tenures; /* If false, that request succeeds at once. */
+    bool has_replied;   /* fixture_start_tenure() has given the host more to do. */
     uint64_t wakes;
     void *ctx;
 };
@@ -73,9 +74,35 @@ static inline void fixture_write(void *sink, const char *line, size_t size_bytes
     struct fixture *f = sink;
     buffer_add(&f->logged, line, size_bytes);
 }
+/* Answers the requests with which a tenure starts: no earlier leader has left a cleanup command, and
+ * the token is that of the leadership. Returns false for any other request. */
+static inline bool fixture_start_tenure(struct fixture *f, const struct script_request *request)
+{
+    static const char records[] = "mk.cleanup/";
+    const struct bytes params = slice_bytes(request->params);
+    struct buffer result = {0};
+    if (strcmp(request->method, "tenure_token") == 0) {
+        write_u64(&result, f->host->leadership.token);
+    } else if (strcmp(request->method, "query") == 0 &&
+               memmem(params.data, params.size, records, strlen(records)) != NULL) {
+        write_map(&result, 1);
+        write_text(&result, "items");
+        write_array(&result, 0);
+    } else {
+        return false;
+    }
+    script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
+    buffer_close(&result);
+    f->has_replied = true;
+    return true;
+}
 static inline void fixture_request(void *ctx, struct script_request *request)
 {
     struct fixture *f = ctx;
+    if (fixture_start_tenure(f, request)) {
+        script_request_free(request);
+        return;
+    }
     if (!f->holds_tenures && strcmp(request->method, "tenures") == 0) {
         script_host_reply(f->host, request->id, ERR_OK, NULL, (struct slice){0});
         script_request_free(request);
@@ -162,8 +189,12 @@ static inline uint32_t count_listed_hooks(struct fixture *f)
 
 static inline uint64_t run_and_check(struct fixture *f)
 {
-    const uint64_t next_us = script_host_run(f->host);
-    script_host_check(f->host);
+    uint64_t next_us;
+    do {
+        f->has_replied = false;
+        next_us = script_host_run(f->host);
+        script_host_check(f->host);
+    } while (f->has_replied);
     return next_us;
 }
 

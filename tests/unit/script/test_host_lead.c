@@ -421,10 +421,12 @@ static void record_wait(void *ctx, uint64_t call, uint64_t process)
     wait_call = call;
 }
 
+/* The reply suits the request for a cleanup proof, and the writes of a cleanup record. */
 static void reply_with_secret(struct fixture *f, struct script_request *request)
 {
     struct buffer proof = {0};
-    write_map(&proof, 1);
+    write_map(&proof, 2);
+    write_u64_field(&proof, "id", 1);
     write_text_field(&proof, "secret", "0123456789abcdef");
     script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&proof)));
     buffer_close(&proof);

@@ -2,9 +2,11 @@
 --
 -- The leader lease is too short to reserve time for the commands. They start when the tenure ends
 -- or the lease expires, and the tenure's cleaner (src/script/lead/lead.h) holds up whatever must
--- follow them. `lead` is the holder object that the work has received.
+-- follow them on this host. Later leaders wait for the records of lease.cleanup_records. `lead` is
+-- the holder object that the work has received.
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
+local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
@@ -20,7 +22,9 @@ local tenures = {} -- tenures that have a cleaner, by lead.key
 --- Provides the fields and methods that lease.cleanup needs of a lease.
 ---@class lease.LeaderTenure: lease.CleanupFields
 ---@field description string Name in messages.
----@field leader_token integer Fencing token of the work.
+---@field leader_token integer Fencing token of the leadership.
+---@field reserved_ms integer Sum of the timeouts of the commands, including those being registered.
+---@field record_leases integer[] IDs of the leases of their records.
 ---@field cleaner mk.Task Task that waits for the end of the work and then runs the commands.
 ---@field scope integer Process scope of the work.
 ---@field ended_ms integer? When the work ended.
@@ -34,7 +38,7 @@ end
 
 -- Returns the time that all commands together may take.
 function Tenure:limit_ms()
-  return self.cleanup_ms + MARGIN_MS
+  return self.reserved_ms + MARGIN_MS
 end
 
 -- Returns the time after which a killed supervisor is no longer replaced.
@@ -71,53 +75,44 @@ local function clean(tenure, key)
     core.abandon_cleaner(tenure.cleaner)
   end
   core.wait_task(commands)
+  cleanup_records.remove(tenure.proof.hash, tenure.record_leases)
   tenure.released:set()
 end
 
--- Adds a command to the current tenure. The first command creates the tenure's record and its
--- cleaner.
-local function add(lead, proof, command)
+-- Adds the time for a command to the current tenure, and returns the tenure and its new limit. The
+-- first command creates the tenure and its cleaner.
+local function reserve(lead, proof, command)
   local tenure = tenures[lead.key]
   if not tenure then
     local _, name = core.current_lead()
     tenure = setmetatable({
       description = "leader-only work " .. name,
-      leader_token = lead.token,
       proof = proof,
       cleanups = {},
       cleanup_ms = 0,
+      reserved_ms = 0,
+      record_leases = {},
       released = task.event(),
     }, Tenure)
     tenure.cleaner = core.start_daemon(clean, tenure, lead.key)
     core.set_urgent(tenure.cleaner, URGENT)
     tenures[lead.key] = tenure
   end
-  -- The call also tells the node how long to wait for the cleaner, now including the new command.
-  tenure.scope = core.set_cleaner(tenure.cleaner, tenure:limit_ms() + command.timeout_ms)
-  cleanup.add(tenure, command)
+  tenure.reserved_ms = tenure.reserved_ms + command.timeout_ms
+  -- The call also tells the node how long to wait for the cleaner.
+  tenure.scope, tenure.leader_token = core.set_cleaner(tenure.cleaner, tenure:limit_ms())
+  return tenure, tenure:limit_ms()
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error on failure.
 function leader_tenure.register(lead, command)
   command.timeout_ms = command.timeout_ms or budget.TIMEOUT_MAX_MS
-  -- No lease is bound to the proof, but the guardian tracks the commands of a tenure by its secret.
   local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
-  core.call_atomic(add, lead, proof, command)
+  local tenure, limit_ms = core.call_atomic(reserve, lead, proof, command)
+  -- The record comes first, because no command may run that the next leader does not know of.
+  cleanup_records.add(lead, tenure.proof.hash, limit_ms, tenure.record_leases)
+  core.call_atomic(cleanup.add, tenure, command)
   cleanup.wait_until_armed(command)
-end
-
--- Returns `env` with the variables that the tenure's other programs receive automatically. A
--- cleanup command would lack them, because it is started by a daemon task outside the tenure.
-function leader_tenure.environment(lead, env)
-  local merged = {
-    MOONKEEPER_TERM = tostring(lead.term),
-    MOONKEEPER_FENCE = tostring(lead.token),
-    MOONKEEPER_FENCE_KEY = lead.key,
-  }
-  for name, value in pairs(env or {}) do
-    merged[name] = value
-  end
-  return merged
 end
 
 return leader_tenure
