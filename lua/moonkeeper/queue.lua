@@ -91,7 +91,7 @@ local SUBMIT_OPTIONS = {
   fence = true,
 }
 
-local RETRY_OPTIONS = { fence = true }
+local RUN_OPTIONS = { fence = true }
 
 ---@class queue.Queue
 ---@field name string
@@ -390,10 +390,12 @@ function Queue:wait(id, ms)
   return run
 end
 
--- Cancels a run. Returns true, or nil and an error. The command has no fence, so that work which
--- has lost its lease can still cancel its tasks.
-function Queue:cancel(id)
-  local reply, err = request_run(self, Store.propose, "cancel", identify(id))
+-- Cancels a run. Returns true, or nil and an error.
+function Queue:cancel(id, opts)
+  names.check_options(opts, RUN_OPTIONS, 2)
+  local reply, err = fence.propose({ fence = opts and opts.fence }, function(resolved)
+    return request_run(self, Store.propose, "cancel", identify(id), resolved)
+  end)
   if not reply then
     conflicts.note_final(err) -- A conflict means that the run has finished.
     return nil, err
@@ -403,7 +405,7 @@ end
 
 -- Queues a run again. Returns true, or nil and an error.
 function Queue:retry(id, opts)
-  names.check_options(opts, RETRY_OPTIONS, 2)
+  names.check_options(opts, RUN_OPTIONS, 2)
   local args = identify(id)
   args.parent = self.parent
   local reply, err = propose_fenced(self, "retry", args, opts and opts.fence)

@@ -363,7 +363,7 @@ return {
       { "idempotency-key", "KEY", "reuse the task of this kind that has this key" },
       { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },
       { "nodes", "ID,...", "run only on these nodes" },
-      { "exclusive", false, "run under a lease, so that attempts never overlap" },
+      { "exclusive", false, "stop the task if its node is cut off (default: if it has retries)" },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
       QUEUE,

@@ -7,7 +7,9 @@
 -- defer() only registers a command, which runs when the work ends.
 local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
+local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.api.lease.fence"
 local holds = require "moonkeeper.api.lease.holds"
 local leader_tenure = require "moonkeeper.api.lease.leader_tenure"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
@@ -248,11 +250,12 @@ end
 
 -- Starting ----------------------------------------------------------------------------------------
 
--- Returns the options for core.process_start(). `output` is as in start(), and `lease` is the lease
--- that the caller holds, if any.
-local function build_spec(opts, output, lease)
-  local env = lease and lease:environment(opts.env) or opts.env
+-- Returns the options for core.process_start(). `output` is as in start(). `lease` is the lease that
+-- the caller holds, and `keeper` is its keeper; both may be nil.
+local function build_spec(opts, output, lease, keeper)
+  local env = fence.environment(opts.env, holds.list(), keeper)
   local spec = {
+    keeper = keeper,
     env = account.environment(opts.user, env),
     cwd = opts.cwd,
     user = opts.user,
@@ -318,8 +321,7 @@ local function start(argv, opts, output)
   local keeper = ensure_keeper(argv[1])
   -- The lease of the process's owner, or else of the owner's closest ancestor that has one.
   local lease = core.lookup_inherited(leases_by_task, keeper)
-  local spec = build_spec(opts, output, lease)
-  spec.keeper = keeper
+  local spec = build_spec(opts, output, lease, keeper)
   local leases, lock_err = apply_holds(spec, argv[1])
   if not leases then
     return nil, lock_err
@@ -464,8 +466,8 @@ function exec.defer(argv, opts)
   local lead = core.current_lead() -- holder of the enclosing leader-only work, if any
   if not lease and not lead then
     error(
-      "cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "
-        .. "mk.lock.with",
+      "cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton, "
+        .. "mk.lock.with or an exclusive task",
       2
     )
   end
@@ -473,10 +475,12 @@ function exec.defer(argv, opts)
   if err then
     error(err)
   end
-  -- The environment receives the fencing token of the enclosing work.
-  local env = lease and lease:environment(opts.env) or opts.env
+  -- A lock that the work has acquired is released before the command runs, unless it encloses the
+  -- lease.
+  local env = fence.environment(opts.env, lease and holds.list_enclosing(lease.work) or {})
   if lead then
-    env = leader_tenure.environment(lead, env)
+    -- The daemon task that starts the command is outside the work, and may see a later term.
+    env.MOONKEEPER_TERM = env.MOONKEEPER_TERM or tostring(lead.term)
   end
   local command = {
     argv = table.move(argv, 1, #argv, 1, {}),
@@ -486,11 +490,14 @@ function exec.defer(argv, opts)
     drops_net_admin = opts.net_admin == false,
     timeout_ms = opts.timeout_ms,
   }
-  if lease then
-    cleanup.register(lease, command, 2) -- 2 is the level for error().
-  else
+  if not lease then
     leader_tenure.register(lead, command)
+    return true
   end
+  if lead then
+    cleanup_records.add_under_lock(lead, lease)
+  end
+  cleanup.register(lease, command, 2) -- 2 is the level for error().
   return true
 end
 

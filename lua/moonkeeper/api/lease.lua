@@ -22,6 +22,7 @@ local options = require "moonkeeper.util.options"
 local owners = require "moonkeeper.api.lease.owners"
 local raft = require "moonkeeper.api.raft"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
+local revocation = require "moonkeeper.api.lease.revocation"
 local task = require "moonkeeper.api.task"
 
 local HELD <const> = true
@@ -30,7 +31,6 @@ local NOT_HELD <const> = false
 local lease = { scale = budget.scale }
 
 local FOREVER_MS = 1 << 40 -- about 35 years
-local REVOCATION_EVENT = "moonkeeper.revocation"
 
 --- The modules in lease/ implement parts of this class, and declare the fields that they maintain.
 ---@class lease.Lease: lease.Settings, lease.WorkFields, lease.CleanupFields, lease.RenewalFields
@@ -119,7 +119,9 @@ function Lease:set_holder(held, on_loss)
     return -- finish() has already run, so nothing would report the end of the work that follows.
   end
   self.span = core.begin_span("hold", self.description)
-  core.observe_lease(self.description, HELD, held.key, held.token)
+  core.observe_lease(self.description, HELD)
+  -- The keys of all holders of a lock or singleton are in one directory.
+  core.observe_run(held.key:match "^.*/", held.key, held.token)
 end
 
 -- Keeps the lease valid until it is released or the cluster reports its end. Work under it can
@@ -200,27 +202,6 @@ function Lease:scopes()
     return { self.scope, table.unpack(self.outer:scopes()) }
   end
   return { self.scope }
-end
-
--- Returns the environment of a program under this lease, with the token of the innermost lock or
--- singleton.
--- A token that the caller has put in `env` is kept. Does not modify `env`.
-function Lease:environment(env)
-  if not self.holder then
-    if self.outer then
-      return self.outer:environment(env)
-    end
-    return env
-  end
-  if env and env.MOONKEEPER_FENCE then
-    return env
-  end
-  local merged =
-    { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
-  for name, value in pairs(env or {}) do
-    merged[name] = value
-  end
-  return merged
 end
 
 -- Gives a process the earliest deadline of the leases that it is bound to.
@@ -369,7 +350,7 @@ end
 -- anymore.
 function Lease:ensure_revocation()
   if self.key then
-    core.emit(REVOCATION_EVENT, describe_revocation(self))
+    revocation.hand_over(describe_revocation(self))
   end
 end
 
@@ -396,12 +377,7 @@ end
 -- Proposes the revocation without waiting.
 function Lease:send_revocation()
   local needs_fallback = prepare_revocation(self)
-  core.call_atomic(function()
-    local request_id = core.notify("propose", "kv", "lease_revoke", { id = self.id }, {})
-    if needs_fallback then
-      core.emit_on_failure(request_id, REVOCATION_EVENT, { payload = describe_revocation(self) })
-    end
-  end)
+  revocation.send(describe_revocation(self), needs_fallback)
 end
 
 -- Proposes the revocation and waits for one attempt. Returns true, or nil and an error. It cannot

@@ -115,8 +115,8 @@ function mk.emit(event, payload) end
 -- Holders -----------------------------------------------------------------------------------------
 
 ---@class mk.Holder
----@field token integer Fencing token, greater than that of every previous leader or holder.
----@field key string Identifies the run among those with the same token.
+---@field token integer Fencing token, greater than that of every earlier run of the work.
+---@field key string Identifies the holder, together with its token.
 ---@field lease mk.Lease? Lease of a lock or singleton. Keys attached to it are deleted when the holder changes.
 ---@field term integer? In leader-only work, the term in which this node became leader.
 local Holder = {}
@@ -349,7 +349,7 @@ function mk.time.cluster_time_ms() end
 ---@class mk.ProposeOptions: mk.Options
 ---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
 ---@field forward boolean? If false, the command fails as soon as this node is not the leader. Default: true, except [where only a leader should write](singletons.md#fencing).
----@field fence (mk.Holder|{token: integer, key: string}|false)? The command fails with `fenced` if this holder has been replaced. Default: the holder of the [enclosing work](singletons.md#fencing).
+---@field fence (mk.Holder|{token: integer, key: string}|false)? Adds a holder to [those of the task](singletons.md#fencing). The command fails with `fenced` if any of them has been replaced. False removes all holders.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field idempotency_key string? Makes a repeated command take effect once. The cluster remembers the latest 100,000 keys for up to an hour.
 
@@ -686,7 +686,7 @@ function mk.lease.get(id, opts) end
 ---@class mk.lock
 mk.lock = {}
 -- Acquires a lock, waiting until it is available. The programs that the task starts afterward
--- [run under the lock](locks.md#programs-under-an-acquired-lock).
+-- [run under the lock](locks.md#work-under-an-acquired-lock).
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
@@ -843,8 +843,8 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`
--- or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
+-- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`,
+-- exclusive task or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
 -- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
 ---@param argv (string|number)[]
@@ -912,8 +912,9 @@ function Queue:wait(id, ms) end
 -- Cancels a task, without waiting for it to stop. Fails with `conflict` if it is done or has failed.
 ---@async
 ---@param id string
+---@param opts mk.RetryOptions?
 ---@return true? ok, mk.Error? err
-function Queue:cancel(id) end
+function Queue:cancel(id, opts) end
 
 -- Queues a finished task again, and resets its retries. Has no effect on an unfinished task.
 ---@async

@@ -21,7 +21,7 @@ local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local fence = require "moonkeeper.api.lease.fence"
-local holder = require "moonkeeper.api.lease.holder"
+local own_lease = require "moonkeeper.queue.own_lease"
 local program = require "moonkeeper.work.program"
 local task = require "moonkeeper.api.task"
 
@@ -33,7 +33,7 @@ local ERROR_BYTES_MAX = 2048
 local ENCLOSING_TABLES = 5
 local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 
----@class queue.Attempt
+---@class queue.Attempt: own_lease.Fields
 ---@field number integer Identifies the attempt within this app.
 ---@field executor queue.Executor
 ---@field session queue.Session Holds the lease of the attempt.
@@ -41,8 +41,6 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field options table Options of the queue at the time of the claim.
 ---@field definition table Definition of the kind at that time.
 ---@field work mk.Task? The child task that runs the program or function.
----@field lease lease.Lease? The attempt's own lease, if it has a cleanup command.
----@field cleaned mk.TaskEvent? Set when that command has succeeded or has run out of time.
 ---@field process mk.Process?
 ---@field log queue.Log? Receives the output of the process.
 ---@field is_spawning boolean?
@@ -185,6 +183,9 @@ end
 -- Registers the cleanup command. Returns true if the program may start.
 ---@param self queue.Attempt
 local function defer_cleanup(self, values, env)
+  if not own_lease.ensure(self, self.definition.cleanup_timeout_ms) then
+    return false
+  end
   local _, err = program.defer_cleanup(self.definition, { values = values, env = env })
   if not err then
     return may_start(self) -- The registration has waited for the cluster.
@@ -244,7 +245,6 @@ local function run_program(self, input)
   local spec = setmetatable({ argv = input.argv }, { __index = self.definition })
   local values, env = self.executor.queue.hooks.prepare(self.run, input.args)
   input.args = nil -- Frees the decoded arguments, which can take 50 times the size of their JSON.
-  env.MOONKEEPER_FENCE = tostring(self.run.token)
   if spec.cleanup and not defer_cleanup(self, values, env) then
     return nil
   end
@@ -287,28 +287,6 @@ local function run_to_ending(self, fn, ...)
   return nil, err
 end
 
--- Runs a program that has a cleanup command, and sets the ending. Such a command runs when its
--- lease ends, and the session's lease outlasts the attempt. The attempt therefore takes a second
--- lease within that one.
----@param self queue.Attempt
-local function run_with_cleanup(self, input)
-  local lease = self.session:grant_lease()
-  if not lease then
-    return
-  end
-  lease.description = describe_run(self)
-  lease:run(function()
-    self.lease = lease
-    self.cleaned = task.event()
-    holder.set_before_release(lease, function()
-      self.cleaned:set()
-    end)
-    -- The ending is set before the cleanup, so that a timeout or a stop in that time cannot replace
-    -- it.
-    run_to_ending(self, run_program, input)
-  end)
-end
-
 -- Returns the input of the run, with its `args` and `argv`, or nil after a transient error. Raises
 -- a permanent error.
 ---@param self queue.Attempt
@@ -342,9 +320,6 @@ local function run_work(self)
   end
   if self.definition.run then
     return call_function(self, input)
-  end
-  if self.definition.cleanup then
-    return run_with_cleanup(self, input)
   end
   return run_program(self, input)
 end
@@ -417,8 +392,7 @@ end
 --- Passes the result to the executor. The work must have ended or never begun. Further calls have
 --- no effect.
 function Attempt:conclude()
-  -- The result lets the next attempt start, so it must follow the cleanup command. Work that was
-  -- canceled has not waited for that command itself.
+  -- The result lets the next attempt start, so it must follow the cleanup commands.
   if self.cleaned then
     self.cleaned:wait()
   end
@@ -469,7 +443,8 @@ function Attempt:execute()
     -- A task with the role "run" keeps its errors from failing the other attempts under the same
     -- lease.
     self.work = core.spawn_as("run", run_to_ending, self, run_work)
-    fence.clear_context(self.work) -- The queue may have been defined within exclusive work.
+    local lease = self.session.is_exclusive and self.session.lease or nil
+    fence.enter_attempt(self.work, self.executor.queue.name, self.run, lease)
     wait_for_work(self)
   end
   self:conclude()

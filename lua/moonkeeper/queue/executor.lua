@@ -369,7 +369,16 @@ local function is_exclusive(class, definition)
   if class.placement and class.placement.exclusive ~= nil then
     return class.placement.exclusive -- The submission overrides the kind.
   end
-  return definition.exclusive == true
+  if definition.exclusive ~= nil then
+    return definition.exclusive
+  end
+  -- Otherwise, an attempt is exclusive if the cluster would replace it after its loss: by a retry, or
+  -- by the next run that waits for its place. Any other attempt can outlast a loss of the quorum.
+  local has_retries = class.has_retries
+  if has_retries == nil then
+    has_retries = definition.retries > 0
+  end
+  return has_retries or definition.concurrency == 1
 end
 
 -- Returns the terms of the lease that the runs of a class need.

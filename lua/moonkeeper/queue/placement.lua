@@ -28,6 +28,7 @@ local me = core.info().id
 ---@field count integer Number of runs.
 ---@field startable integer Number of runs that the kind's concurrency allows to start.
 ---@field placement table? The options nodes, labels and exclusive of the submissions.
+---@field has_retries boolean? Whether the submissions allow retries; nil if the kind decides.
 ---@field avoid string[]? Nodes on which the runs have failed, the most recent one last.
 ---@field since_ms integer? With `avoid`, the cluster time at which the class was created.
 ---@field is_last boolean? Whether the runs are waiting for their last retry.

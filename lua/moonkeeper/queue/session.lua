@@ -23,6 +23,7 @@ local job = require "moonkeeper.work.job"
 local lease = require "moonkeeper.api.lease"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local submit_event = require "moonkeeper.api.history.submit"
+local own_lease = require "moonkeeper.queue.own_lease"
 local task = require "moonkeeper.api.task"
 
 local REPORT_MS = 1000 -- time to deliver results after a planned stop
@@ -192,8 +193,8 @@ local function conclude_attempts(self)
 end
 
 --- Returns a lease with the terms of an exclusive session, or nil and an error.
-function Session:grant_lease()
-  local cleanup_ms = self.terms.cleanup_ms
+---@param cleanup_ms integer? Time to reserve for cleanup commands.
+function Session:grant_lease(cleanup_ms)
   local grace_ms = self.terms.stop_ms + REPORT_MS
   local timing = {}
   if self.terms.lease_ms then
@@ -210,15 +211,33 @@ function Session:grant_lease()
   })
 end
 
+-- Returns the own lease of the attempt to which the current task belongs, or nil and an error.
+---@param self queue.Session
+local function find_own_lease(self, cleanup_ms)
+  local by_work = {}
+  for _, attempt in pairs(self.attempts) do
+    if attempt.work then
+      by_work[attempt.work] = attempt
+    end
+  end
+  local attempt = core.lookup_inherited(by_work)
+  if not attempt then
+    return nil, core.error("fenced", "the attempt has ended")
+  end
+  return own_lease.ensure(attempt, cleanup_ms)
+end
+
 -- Serves the attempts under a single lease. If none is granted, the session ends, and the executor
 -- creates another one. The sleep limits the rate of these tries.
 ---@param self queue.Session
 local function run_exclusive(self)
-  self.lease = self:grant_lease()
+  self.lease = self:grant_lease(self.terms.cleanup_ms)
   if not self.lease then
     return task.sleep(RETRY_MS)
   end
-  self.lease.queue_name = self.executor.queue.name -- marks the lease as shared, for mk.exec.defer
+  self.lease.find_own_lease = function(cleanup_ms)
+    return find_own_lease(self, cleanup_ms)
+  end
   self.lease:run(function()
     core.defer(function()
       conclude_attempts(self)

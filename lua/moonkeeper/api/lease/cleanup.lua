@@ -42,7 +42,8 @@ local task = require "moonkeeper.api.task"
 ---@field cleanup_ms integer Sum of their timeouts.
 ---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
 ---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
----@field queue_name string? Set if the runs of that queue share the lease.
+---@field find_own_lease (fun(cleanup_ms: integer): lease.Lease?, mk.Error?)? Set if the runs of a queue
+--- share the lease. Returns the inner lease that takes the commands of the current run.
 
 local STATUS_UNKNOWN = 1 -- A supervisor whose exit status cannot be read counts as failed.
 
@@ -339,16 +340,18 @@ local function warn_if_tolerance_is_lost(lease)
   })
 end
 
--- The runs of a queue share a lease, so a command that one of them defers runs only after the last
--- run ends.
-local function warn_of_shared_lease(lease)
-  local cause =
-    "a function of the queue %s calls mk.exec.defer, whose command can run after the next run has started"
-  core.health.report("deferred command of a run", {
-    severity = "warning",
-    cause = cause:format(lease.queue_name),
-    remedy = "Move that call and its program into mk.lock.with, or use the settings argv and cleanup",
-  })
+-- Returns the lease at whose end the command must run. Raises an error on failure.
+local function select_lease(lease, command)
+  if not lease.find_own_lease then
+    return lease
+  end
+  command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, 0)
+  local own, err = lease.find_own_lease(command.timeout_ms)
+  if not own then
+    core.check()
+    error(core.error(err.code, "cannot defer the command: " .. err.message))
+  end
+  return own
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on
@@ -361,9 +364,7 @@ function cleanup.register(lease, command, level)
       level + 1
     )
   end
-  if lease.queue_name then
-    warn_of_shared_lease(lease)
-  end
+  lease = select_lease(lease, command)
   command.holds = holds.list_enclosing(lease.work)
   bind_to_separate_proofs(command.holds)
   bind_to_cleanup_proof(lease)

@@ -1,27 +1,36 @@
--- The options `fence` and `forward` of proposals, and their defaults. Unless a write says
--- `fence = false`:
+-- Fences the writes and the programs of a task.
 --
---   * it is fenced by the innermost leader-only work, exclusive singleton or mk.lock.with;
---   * it is not forwarded if it is meant for this leadership, but has no fence that says so. That
---     is the case in a hook for a promotion (src/script/hooks/states.h), except in its deferred
---     functions, and under a lock in leader-only work.
+-- A write is fenced by all *holders* of its task, and is rejected if any of them has been replaced.
+-- The holders are the enclosing leader-only work, singleton, locks and attempt of a queue, and the
+-- locks that the task has acquired. The option `fence` adds a holder, or removes all if it is false.
+-- src/wire/fence.h defines the fence key that names them.
 --
--- A fenced command is rejected if its holder has lost the lock, singleton or leadership in the
--- meantime.
--- The node checks the token of a lock or a singleton against the creation index of the holder's
--- key, which is deleted before the next holder starts. The key of leader-only work identifies its
--- tenure (one execution of the work), which the leader checks (src/node/requests/tenures.h).
+-- A hook for a promotion (src/script/hooks/states.h) has no holder. Its writes are not forwarded to
+-- another leader, except in its deferred functions.
+--
+-- Nodes of release 0.11 know neither lists of holders nor attempts. Until all nodes are upgraded, a
+-- write therefore names only its first holder. If that omits leader-only work, it is not forwarded.
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
+local starts_with = require "moonkeeper.util.starts_with"
+
+---@class fence.Holder
+---@field token integer
+---@field key string
 
 --- The exclusive work in which a task runs. A task has the context of its parent, unless it has its
 --- own.
 ---@class fence.Context
----@field holder mk.Holder? The default fence.
----@field lease lease.Lease? Lease of that holder, unless it is the leader.
+---@field holder fence.Holder? The innermost holder.
+---@field outer fence.Context? Context of the enclosing holder.
+---@field lease lease.Lease? Lease without which the holder cannot continue, unless it is the leader.
 ---@field lead mk.Holder? Holder of the enclosing leader-only work.
 ---@field work mk.Holder? Holder of the enclosing leader-only work or singleton.
 
 local NO_WORK = {}
+local LIST_CLUSTER_VERSION <const> = 8
+local LIST_PREFIX = "all/"
+local ATTEMPT_PREFIX = "attempt/"
 -- The reasons with which the node rejects a fence. A state machine can also return the code
 -- `fenced`.
 local IS_STALE_FENCE = { not_leader = true, run_ended = true, not_holder = true }
@@ -36,36 +45,43 @@ local contexts = setmetatable({}, { __mode = "k" }) ---@type table<mk.Task, fenc
 
 -- ---- contexts -----------------------------------------------------------------------------------
 
--- Returns the context of the current task. Leader-only work is started by the node and has no entry
--- in `contexts`, so its context is built here.
+-- Returns the context of a task, by default the current one. Leader-only work is started by the node
+-- and has no entry in `contexts`, so its context is built here.
 ---@return fence.Context
-local function find_context()
-  local context = next(contexts) and core.lookup_inherited(contexts)
+local function find_context(task)
+  local context = next(contexts) and core.lookup_inherited(contexts, task)
   if context then
     return context
   end
-  local lead = core.current_lead()
+  local lead = core.current_lead(task)
   return lead and { holder = lead, lead = lead, work = lead } or NO_WORK
 end
 
---- Declares that a new child of the current task runs under a lease. Unless that lease has an
---- exclusive holder, the child has no default fence, not even the enclosing work's fence.
+--- Declares that a new child of the current task runs under a lease.
 function fence.enter_lease(task, lease)
+  if not lease.holder then
+    return
+  end
   local outer = find_context()
-  local context = { lead = outer.lead, work = outer.work }
-  if lease.holder and not lease.is_nonexclusive then
+  local context = { outer = outer, lead = outer.lead, work = outer.work }
+  if not lease.is_nonexclusive then
     context.holder = lease.holder
     context.lease = lease
   end
-  if lease.holder and lease.holder.singleton then
+  if lease.holder.singleton then
     context.work = lease.holder
   end
   contexts[task] = context
 end
 
---- Keeps a new child of the current task out of the current context.
-function fence.clear_context(task)
-  contexts[task] = NO_WORK
+--- Declares that a new child of the current task is an attempt of a run. The attempt belongs to its
+--- queue, and not to any exclusive work in which that queue was defined.
+---@param run { id: string, token: integer }
+---@param lease lease.Lease? The lease under which an exclusive attempt runs.
+function fence.enter_attempt(task, queue_name, run, lease)
+  local key = ATTEMPT_PREFIX .. core.hex.encode(queue_name) .. "/" .. core.hex.encode(run.id)
+  contexts[task] = { holder = { token = run.token, key = key }, lease = lease }
+  core.observe_run(key, key, run.token)
 end
 
 --- Returns the holder of the enclosing leader-only work or singleton, or nil.
@@ -73,35 +89,140 @@ function fence.find_work()
   return find_context().work
 end
 
+-- ---- holders ------------------------------------------------------------------------------------
+
+local function is_newer(a, b)
+  return a.token > b.token
+end
+
+-- Returns the holders of a context, innermost first, followed by the locks of the given holds, newest
+-- first. The first holder supplies the token that a program presents to other systems. That token
+-- must not depend on a lock that is only acquired for a while, or it would go down after the release.
+---@param acquired lease.Hold[]
+---@return fence.Holder[]
+local function list_holders(context, acquired)
+  local holders = {}
+  while context do
+    holders[#holders + 1] = context.holder
+    context = context.outer
+  end
+  if not acquired[1] then
+    return holders
+  end
+  local locks = {}
+  for i, hold in ipairs(acquired) do
+    locks[i] = hold.lock
+  end
+  table.sort(locks, is_newer)
+  return table.move(locks, 1, #locks, #holders + 1, holders)
+end
+
+-- Returns the holders with `first` at the front, and without any other copy of it.
+---@return fence.Holder[]
+local function put_first(first, holders)
+  local reordered = { first }
+  for _, holder in ipairs(holders) do
+    if holder.token ~= first.token or holder.key ~= first.key then
+      reordered[#reordered + 1] = holder
+    end
+  end
+  return reordered
+end
+
+local function has_lists()
+  return core.cluster_version() >= LIST_CLUSTER_VERSION
+end
+
+-- Returns the fence key of one or more holders, or nil if the cluster cannot check any of them. The
+-- first holder can be a copy of a program's variables, whose key is a list already.
+local function format_key(holders)
+  local first = holders[1].key
+  local is_attempt = starts_with(first, ATTEMPT_PREFIX)
+  if (is_attempt or holders[2]) and not has_lists() then
+    return not is_attempt and first or nil
+  end
+  if not holders[2] then
+    return first
+  end
+  local is_list = starts_with(first, LIST_PREFIX)
+  local parts = { is_list and first or ("%s%d,%s"):format(LIST_PREFIX, #first, first) }
+  for i = 2, #holders do
+    local key = holders[i].key
+    parts[i] = holders[i].token .. "," .. #key .. "," .. key
+  end
+  return table.concat(parts, ",")
+end
+
+-- ---- programs -----------------------------------------------------------------------------------
+
+--- Returns a copy of `env` with the variables that fence the writes of a program, or `env` itself if
+--- there is no holder. A token that the caller has put in `env` is kept.
+---@param acquired lease.Hold[] The acquired locks under which the program runs.
+---@param owner mk.Task? The task that owns the program, if it is not the current one.
+function fence.environment(env, acquired, owner)
+  local context = find_context(owner)
+  local holders = list_holders(context, acquired)
+  -- A singleton that is not exclusive fences no write by default, but its programs may ask for that.
+  if not context.holder and context.work then
+    table.insert(holders, 1, context.work)
+  end
+  if not holders[1] then
+    return env
+  end
+  local merged = {}
+  if not (env and env.MOONKEEPER_FENCE) then
+    merged.MOONKEEPER_FENCE = tostring(holders[1].token)
+    merged.MOONKEEPER_FENCE_KEY = format_key(holders)
+  end
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
+  return merged
+end
+
 -- ---- proposals ----------------------------------------------------------------------------------
 
--- Returns a copy of the options in the form that the node expects. `holder` may be nil or false.
-local function resolve(opts, holder)
-  local resolved = {}
-  for name, option in next, opts do
-    resolved[name] = option
-  end
-  resolved.fence = nil
-  if not holder then
-    return resolved
-  end
+local function check_holder(holder)
   -- A holder that the C code has created is a userdata, for which getmetatable() returns "holder".
   local has_fields = type(holder) == "table" or getmetatable(holder) == "holder"
   if not has_fields or math.type(holder.token) ~= "integer" or type(holder.key) ~= "string" then
     core.usage_error "fence must be a holder, a copy of its token and key, or false"
   end
-  resolved.fence = holder.token
-  resolved.fence_key = holder.key
+end
+
+-- Returns a copy of the options in the form that the node expects.
+---@param holders fence.Holder[]
+local function resolve(opts, holders)
+  local resolved = {}
+  for name, option in next, opts do
+    resolved[name] = option
+  end
+  resolved.fence_key = holders[1] and format_key(holders)
+  resolved.fence = resolved.fence_key and holders[1].token
   return resolved
 end
 
--- Returns an error if the work is stopping because it has lost its lease. Such work is about to be
--- killed, and its node is probably cut off, so it would never receive the cluster's rejection.
-local function find_loss(context)
-  if context.lease and context.lease:is_lost() then
-    return core.error("fenced", context.lease.description .. " was lost", "not_holder")
-  elseif context.lead and core.is_lead_lost(context.lead) then
+local function describe_loss(lease)
+  return core.error("fenced", lease.description .. " was lost", "not_holder")
+end
+
+-- Returns an error if a holder has lost its lease. Its node is probably cut off, so the write would
+-- never receive the cluster's rejection.
+local function find_loss(context, acquired)
+  local lead = context.lead
+  while context do
+    if context.lease and context.lease:is_lost() then
+      return describe_loss(context.lease)
+    end
+    context = context.outer
+  end
+  if lead and core.is_lead_lost(lead) then
     return core.error("fenced", "the leadership was lost", "not_leader")
+  end
+  for _, hold in ipairs(acquired) do
+    if not hold.lease:is_valid() then
+      return describe_loss(hold.lease)
+    end
   end
   return nil
 end
@@ -117,7 +238,11 @@ end
 --- Returns false if propose() would send these options unchanged. The check is cheaper than that
 --- call.
 function fence.may_apply(opts)
-  return opts.fence ~= nil or next(contexts) or core.current_lead() or core.is_in_promotion()
+  return opts.fence ~= nil
+    or next(contexts)
+    or core.current_lead()
+    or core.is_in_promotion()
+    or holds.list()[1]
 end
 
 --- Calls send() with the options of a proposal in the form that the node expects, and returns its
@@ -125,9 +250,8 @@ end
 ---@param send fun(opts: table): any, mk.Error?
 function fence.propose(opts, send)
   if opts.fence == false then
-    return send(resolve(opts))
+    return send(resolve(opts, {}))
   end
-  local context = find_context()
   local is_in_promotion, is_superseded = core.is_in_promotion()
   -- The hook is handling a leadership that has ended. The write is rejected here, because the node
   -- would accept it if it had become the leader again.
@@ -136,18 +260,25 @@ function fence.propose(opts, send)
       core.error("not_leader", "the leadership of the hook's event has ended")
     )
   end
-  local is_under_lease_on_leader = context.lead and context.lease
-  local is_for_leader = is_in_promotion or is_under_lease_on_leader
-  local adds_fence = opts.fence == nil and context.holder
-  local adds_forward = opts.forward == nil and is_for_leader
-  if not opts.fence and not adds_fence and not adds_forward then
+  local context = find_context()
+  local acquired = holds.list()
+  local holders = list_holders(context, acquired)
+  local adds_fence = holders[1] ~= nil
+  if opts.fence then
+    check_holder(opts.fence)
+    holders = put_first(opts.fence, holders)
+    adds_fence = holders[2] ~= nil
+  end
+  local omits_lead = context.lead and context.lease and not has_lists()
+  local adds_forward = opts.forward == nil and (is_in_promotion or omits_lead)
+  if not holders[1] and not adds_forward then
     return send(opts)
   end
-  local resolved = resolve(opts, opts.fence or context.holder)
+  local resolved = resolve(opts, holders)
   if adds_forward then
     resolved.forward = false
   end
-  local loss = adds_fence and find_loss(context)
+  local loss = adds_fence and find_loss(context, acquired)
   if loss then
     core.check() -- This raises in canceled work, so that only its deferred functions get the error.
     return report_rejection(loss)
@@ -157,7 +288,8 @@ function fence.propose(opts, send)
     return result
   end
   local is_stale = err.code == "fenced" and IS_STALE_FENCE[err.reason]
-  if (adds_fence and is_stale) or (adds_forward and err.code == "not_leader") then
+  -- A script that passes a fence expects its rejection.
+  if (not opts.fence and is_stale) or (adds_forward and err.code == "not_leader") then
     return report_rejection(err)
   end
   return nil, err

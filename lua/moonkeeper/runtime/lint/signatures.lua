@@ -167,7 +167,7 @@ return {
   ["mk.Queue:get"] = { is_async = true },
   ["mk.Queue:find"] = { is_async = true },
   ["mk.Queue:wait"] = { is_async = true },
-  ["mk.Queue:cancel"] = { is_async = true },
+  ["mk.Queue:cancel"] = { options = { [2] = { fence = true } }, is_async = true },
   ["mk.Queue:retry"] = { options = { [2] = { fence = true } }, is_async = true },
   ["mk.http.request"] = { options = { [1] = { check = true, headers = true, body = true,
     json = true, query = true, timeout_ms = true, max_bytes = true, ca_file = true,

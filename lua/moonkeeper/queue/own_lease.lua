@@ -1,0 +1,88 @@
+-- Gives an attempt its own lease, which it needs for a cleanup command. Such a command runs when its
+-- lease ends, and the session's lease outlasts the attempt.
+--
+-- The lease is an inner lease of the session's. The attempt's work is already running, so the work
+-- of the lease only stands in for it: it ends when the attempt's work ends, and stops that work if
+-- it is stopped itself.
+local by_task = require "moonkeeper.api.lease.by_task"
+local core = require "moonkeeper.core"
+local holder = require "moonkeeper.api.lease.holder"
+local task = require "moonkeeper.api.task"
+
+--- The fields of an attempt that this module maintains.
+---@class own_lease.Fields
+---@field lease lease.Lease? The attempt's own lease.
+---@field cleaned mk.TaskEvent? Set when its commands have succeeded or have run out of time.
+---@field lease_request { done: mk.TaskEvent, err: mk.Error? }? The grant that is in progress.
+
+local own_lease = {}
+
+---@async
+---@param attempt queue.Attempt
+---@param lease lease.Lease
+local function stand_in(attempt, lease)
+  local work = assert(attempt.work)
+  core.defer(function()
+    if not work:is_done() then
+      attempt:stop(attempt.session:describe_interruption(attempt))
+      core.wait_task(work)
+    end
+  end)
+  local cleaned = task.event()
+  holder.set_before_release(lease, function()
+    cleaned:set()
+  end)
+  attempt.lease = lease
+  attempt.cleaned = cleaned
+  by_task[work] = lease -- The programs that start from now on end before the cleanup.
+  attempt.lease_request.done:set()
+  core.wait_task(work)
+end
+
+-- Runs as a daemon task, because the attempt's work would wait for a child.
+---@async
+---@param attempt queue.Attempt
+---@param cleanup_ms integer
+local function hold(attempt, cleanup_ms)
+  local request = assert(attempt.lease_request)
+  core.defer(function()
+    attempt.lease_request = nil
+    request.done:set()
+  end)
+  local session = attempt.session
+  local lease, err = session:grant_lease(cleanup_ms)
+  if lease then
+    lease.description = attempt.executor.queue.hooks.describe(attempt.run)
+    -- The cleanup must also end within the session's lease, without shortening the tolerated stall.
+    session.lease:set_ttl(math.max(session.lease.ttl_ms, lease.ttl_ms))
+    by_task[core.current()] = session.lease
+    err = select(2, lease:run(stand_in, attempt, lease))
+  end
+  request.err = err
+end
+
+--- Returns the own lease of an exclusive attempt, or nil and an error. The first call takes it.
+---@async
+---@param attempt queue.Attempt
+---@param cleanup_ms integer Time limit of the first cleanup command.
+---@return lease.Lease?, mk.Error?
+function own_lease.ensure(attempt, cleanup_ms)
+  local request = attempt.lease_request
+  if not request and not attempt.lease then
+    request = { done = task.event() }
+    core.call_atomic(function()
+      attempt.lease_request = request
+      core.start_daemon(hold, attempt, cleanup_ms)
+    end)
+  end
+  if attempt.lease or not request then
+    return attempt.lease
+  end
+  request.done:wait()
+  if attempt.lease then
+    return attempt.lease
+  end
+  return nil, request.err or core.error("shutdown", "the app is stopping")
+end
+
+return own_lease
