@@ -1,8 +1,9 @@
 -- Orders the exclusive work of two versions of a deployed app, because work that one version adds
 -- may be the other's work under a new name:
 --
---   Work starts only if the wanted version declares it, and only beside work with which it shares a
---   version.
+--   Work starts only if the wanted version declares it. In that version, it starts only after the
+--   work that the version removes has ended. In any other, it starts only beside work with which it
+--   shares a version.
 --
 -- A version declares the singletons and the leader-only work that it registers while it loads or
 -- applies settings. The wanted version is the one on trial once a node has loaded it, or else the
@@ -14,9 +15,9 @@
 -- the later one in the log therefore sees the earlier one, even with local reads. A node without
 -- declarations neither waits nor is waited for.
 --
--- For example, version 1 has the singletons A and B, and version 2 has B and C. During the rollout,
--- B may run beside either of the others. C shares no version with A, so it waits until A has ended.
--- For a node with version 2, A is a leftover, and A and B are its companions.
+-- For example, version 1 has the singletons A and B, and version 2 has B and C. A node with version
+-- 2 starts neither B nor C until A has ended. For that node, A is a leftover, and A and B are its
+-- companions. A node that still has version 1 may start B beside C.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
@@ -54,6 +55,7 @@ local BARRIER_MS = 1000
 ---@class succession.View What the rule needs to know about an app.
 ---@field own table<string, true> The work in this node's latest declaration.
 ---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
+---@field is_own_wanted boolean? True if this node's latest declaration belongs to the wanted version.
 ---@field leftovers succession.Leftover[]
 ---@field is_refreshing boolean? True once a reader has asked this node to update its declarations.
 
@@ -235,16 +237,18 @@ local function read_view(app)
   local own = find_own_declaration(records)
   if own then
     view.own = own.work
+    view.is_own_wanted = wanted ~= nil and wanted.id == own.version
     view.leftovers = list_leftovers(records, by_version, own.version)
   end
   return view
 end
 
--- Returns an obstacle if a leftover shares no version with the given work.
+-- Returns an obstacle if the given work must wait for a leftover. Work of the wanted version waits
+-- even if it keeps its name, because it may have taken over the duties of the leftover.
 ---@return succession.Obstacle?
 local function find_conflict(view, title)
   for _, leftover in ipairs(view.leftovers) do
-    if not leftover.companions[title] then
+    if view.is_own_wanted or not leftover.companions[title] then
       return {
         node = leftover.node,
         reason = ("%s waits until %s has ended on %s"):format(title, leftover.title, leftover.node),
@@ -367,12 +371,11 @@ function succession.wait(title, pause)
   end
 end
 
---- Calls the function of declared leader-only work as soon as that work may start.
-function succession.run_leader_work(name, fn, holder)
+--- Waits until declared leader-only work may start.
+function succession.wait_for_leader_work(name)
   succession.wait(succession.LEADER_WORK .. name, function(ms)
     core.sleep(ms)
   end)
-  return fn(holder)
 end
 
 return succession

@@ -132,6 +132,29 @@ t.it("workers with a new prefix wait for those with the old one [slow]", functio
   t.eq(#c:check_no_overlap { program = "slow" }, 3)
 end, LONG)
 
+for _, is_rollback in ipairs { false, true } do
+  local how = is_rollback and "a rollback" or "a deployment"
+  t.it(("a worker waits for the one that %s merges into it [slow]"):format(how), function()
+    local function deploy_workers(...)
+      t.ok(c:deploy("app", "bundled:worker", { config = { workers = { ... } }, trial_ms = 1000 }))
+    end
+    local merged = { name = "a", argv = { "job", "1,2" }, nodes = { "n" .. first } }
+    if is_rollback then
+      deploy_workers(merged)
+    end
+    deploy_workers(
+      { name = "a", argv = { "job", "1" }, nodes = { "n" .. first } },
+      { name = "b", argv = { "slow", "2" }, nodes = { "n" .. leader } }
+    )
+    if is_rollback then
+      t.ok(c:rollback "app")
+    else
+      deploy_workers(merged)
+    end
+    t.ge(wait_running("1,2").started_ms, list_runs("2")[1].ended_ms or math.huge)
+  end, LONG)
+end
+
 t.it("leader-only work becomes a singleton of the same name after its cleanup", function()
   c:program("undo", { run_ms = 1000 })
   t.ok(deploy({ work("leader", "a", { cleanup = "undo", program = "other" }) }, { trial_ms = 0 }))
@@ -242,16 +265,17 @@ t.describe("while the holder of removed work is cut off [slow]", function()
     c:run_for(8000)
   end
 
-  t.it("only added work waits, which status reports and the trial tolerates", function()
+  t.it("added and restarted work waits, which status reports and the trial tolerates", function()
     begin(work("singleton", "new", { nodes = { "n" .. first } }))
-    t.eq(#list_runs "kept", 2)
+    t.eq(#list_runs "kept", 1)
     for _, node in ipairs { first, leader } do
-      t.eq(list_reports(node), {
-        'warning: app "app": singleton new waits until singleton old has ended on n' .. second,
-      })
+      local reports = list_reports(node)
+      t.eq(#reports, 1)
+      t.match(reports[1], "^warning: .* waits until singleton old has ended on n" .. second)
     end
     t.ok(c:wait_rollout "app")
     wait_running("new", 0)
+    wait_running("kept", 0)
     c:heal()
     wait_healthy(c, 15000)
     t.eq(#c:check_no_overlap { program = "job" }, 2)
