@@ -319,19 +319,20 @@ static void observe_leader_work(void *ctx, uint64_t token)
     }
 }
 
-static void observe_run_started(void *ctx, const char *work, bool is_holder, uint64_t token)
+static void observe_run_started(void *ctx, const struct script_run *run)
 {
-    const struct sim_watch *watch = ((struct sim_scripts *)ctx)->process->watch;
-    if (watch->run_started != NULL) {
-        watch->run_started(watch->ctx, work, is_holder, token);
+    const struct sim_process *p = ((struct sim_scripts *)ctx)->process;
+    if (p->watch->run_started != NULL) {
+        p->watch->run_started(p->watch->ctx, p->options.host, run);
     }
 }
 
-static void observe_run_request(void *ctx, const char *work, const struct script_request *request)
+static void observe_run_request(void *ctx, uint64_t leader_token,
+                                const struct script_request *request)
 {
     const struct sim_watch *watch = ((struct sim_scripts *)ctx)->process->watch;
     if (watch->run_request != NULL) {
-        watch->run_request(watch->ctx, work, request);
+        watch->run_request(watch->ctx, leader_token, request);
     }
 }
 

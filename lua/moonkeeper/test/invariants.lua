@@ -239,16 +239,22 @@ function invariants.at_least_once(c, opts)
   return selection.effects
 end
 
-local function environment_token(run)
-  return run.env.MOONKEEPER_FENCE
-end
-
--- Groups runs by the sequence that their tokens come from. Each lock, singleton and piece of
--- leader-only work has its own sequence, and the kv keys of all of its holders are in one
--- directory, which identifies it.
+-- Groups runs by the sequence that their tokens come from. Each lock, singleton and queue has its own
+-- sequence, and the keys of all of its holders are in one directory, which identifies it. The token
+-- belongs to the first key of a list; see src/wire/fence.h.
 local function environment_key(run)
   local fence_key = run.env.MOONKEEPER_FENCE_KEY or ""
+  local size, rest = fence_key:match "^all/(%d+),(.*)"
+  if size then
+    fence_key = rest:sub(1, tonumber(size))
+  end
   return fence_key:match "^(.*)/" or ""
+end
+
+-- The key of leader-only work does not tell which work it is. Different work has different tokens
+-- under one leader, so these programs are ordered by the token of that leader.
+local function environment_token(run)
+  return environment_key(run) == "run" and run.token or run.env.MOONKEEPER_FENCE
 end
 
 function invariants.token_order(c, opts)

@@ -76,8 +76,8 @@ struct sim_watch {
     void (*script_load_failed)(void *ctx, uint32_t host, const char *errmsg);
     /* These four relay the callbacks of struct script_observer. */
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
-    void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
-    void (*run_request)(void *ctx, const char *work, const struct script_request *request);
+    void (*run_started)(void *ctx, uint32_t host, const struct script_run *run);
+    void (*run_request)(void *ctx, uint64_t leader_token, const struct script_request *request);
     void (*commit_delivered)(void *ctx, uint32_t host, const struct script_delivery *delivery);
     /* Called each time the script host has run. */
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);

@@ -1,15 +1,20 @@
-/* Checks that a fenced write succeeds only if it was committed before the next run of the same work
- * started, which makes it visible to all linearizable reads of that run.
+/* Checks the runs of exclusive work: leader-only work, locks, singletons and attempts.
  *
- * The entry of a lock or singleton names its holder. An entry does not name a run of leader-only
- * work, so it is attributed to the last run that proposed the same command with the same token. */
+ *   - A fenced write succeeds only if it was committed before the next run of each of its holders
+ *     started, which makes it visible to all linearizable reads of those runs.
+ *   - A run of leader-only work has a higher token than the previous one.
+ *
+ * An entry names its holders, unless the only one is a run of leader-only work. It then has the token
+ * of the leadership, and is attributed to the newest run that proposed the same command under it. */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "sim/safety/internal.h"
+#include "wire/fence.h"
 #include "wire/view.h"
 
 static uint64_t hash_of(struct bytes data)
@@ -25,31 +30,37 @@ static uint64_t *get_slot(struct pair_map *map, uint64_t a, uint64_t b)
     return pair_map_get(map, key);
 }
 
-static void on_run_started(void *ctx, const char *work, bool is_holder, uint64_t token)
+/* Returns the position in runs of a holder, plus 1, or 0 if its start has not been seen. */
+static uint64_t find_run(const struct fencing_model *m, struct fence_holder holder)
+{
+    const uint64_t *run =
+        pair_map_get(&m->writers, (struct pair_key){.a = hash_of(holder.key), .b = holder.token});
+    return run != NULL ? *run : 0;
+}
+
+static void on_run_started(void *ctx, uint32_t host, const struct script_run *run)
 {
     struct safety *s = ctx;
     struct fencing_model *m = &s->fencing;
-    struct bytes name = bytes_of_string(work);
-    const char *slash = strrchr(work, '/');
-    /* For a holder, `work` is its key. The keys of all holders of a lock or singleton are in one
-     * directory, which therefore names the work. */
-    if (is_holder && slash != NULL) {
-        name.size = (size_t)(slash - work);
-    }
-    uint64_t *latest = get_slot(&m->latest, hash_of(name), is_holder);
+    uint64_t tenure;
+    const bool is_tenure = fence_tenure_parse(bytes_of_string(run->key), &tenure);
+    uint64_t *latest = get_slot(&m->latest, hash_of(bytes_of_string(run->work)), is_tenure);
     if (*latest != 0) {
         struct run_model *previous = &m->runs[*latest - 1];
-        if (previous->token > token) {
+        if (is_tenure && previous->token >= run->token && s->options.leader_work) {
+            safety_fail(s, host, "each run has a higher token",
+                        "%s started with token %" PRIu64 " after a run with token %" PRIu64,
+                        run->work, run->token, previous->token);
+        }
+        if (previous->token >= run->token) {
             return; /* A node can learn late of a claim that has already been superseded. */
         }
         previous->write_until = s->committed_count;
     }
     ARRAY_MAKE_ROOM(m->runs, m->count, m->capacity, 16);
-    m->runs[m->count++] = (struct run_model){.token = token, .write_until = UINT64_MAX};
+    m->runs[m->count++] = (struct run_model){.token = run->token, .write_until = UINT64_MAX};
     *latest = m->count;
-    if (is_holder) {
-        *get_slot(&m->writers, hash_of(bytes_of_string(work)), token) = m->count;
-    }
+    *get_slot(&m->writers, hash_of(bytes_of_string(run->key)), run->token) = m->count;
 }
 
 /* Hashes the name of a command, which is array[at], and the arguments that follow it. */
@@ -58,7 +69,7 @@ static uint64_t hash_command(struct bytes array, uint32_t at)
     return safety_hash(hash_of(view_at(array, at)), hash_of(view_at(array, at + 1)));
 }
 
-static void on_run_request(void *ctx, const char *work, const struct script_request *request)
+static void on_run_request(void *ctx, uint64_t leader_token, const struct script_request *request)
 {
     struct fencing_model *m = &((struct safety *)ctx)->fencing;
     if (strcmp(request->method, "propose") != 0) {
@@ -66,11 +77,30 @@ static void on_run_request(void *ctx, const char *work, const struct script_requ
     }
     /* The parameters are [machine, command, args, options]. */
     const struct bytes params = slice_bytes(request->params);
-    const uint64_t token = view_u64(view_at(params, 3), "fence");
-    const uint64_t run = *get_slot(&m->latest, hash_of(bytes_of_string(work)), false);
-    if (token != 0) {
-        *get_slot(&m->writers, hash_command(params, 1), token) = run;
+    const struct bytes options = view_at(params, 3);
+    char key[FENCE_TENURE_KEY_BYTES];
+    const struct fence_holder holder = {
+        .token = view_u64(options, "fence"),
+        .key = bytes_of_string(view_text(options, "fence_key", key, sizeof key))};
+    uint64_t tenure;
+    if (fence_tenure_parse(holder.key, &tenure)) {
+        const uint64_t run = find_run(m, holder);
+        uint64_t *writer = get_slot(&m->writers, hash_command(params, 1), leader_token);
+        *writer = max_u64(*writer, run);
     }
+}
+
+/* Checks a successful entry against one of its runs, which is a result of find_run(). */
+static void check_write(struct safety *s, uint32_t host, raft_index index, uint64_t run)
+{
+    if (run == 0 || index <= s->fencing.runs[run - 1].write_until) {
+        return;
+    }
+    const struct run_model *model = &s->fencing.runs[run - 1];
+    safety_fail(s, host, "fenced writes precede the next run",
+                "entry %" PRIu64 " with token %" PRIu64
+                " succeeded, but the next run had started at commit index %" PRIu64,
+                index, model->token, model->write_until);
 }
 
 void safety_fencing_applied(struct safety *s, uint32_t host, raft_index index,
@@ -84,20 +114,18 @@ void safety_fencing_applied(struct safety *s, uint32_t host, raft_index index,
     m->checked = index;
     struct entry_origin origin;
     const struct bytes command = entry_command(entry->payload, &origin);
-    if (origin.fence == 0) {
-        return;
-    }
-    const bool is_holder = origin.fence_key.size > 0;
-    const uint64_t writer = is_holder ? hash_of(origin.fence_key) : hash_command(command, 0);
-    uint64_t *run = get_slot(&m->writers, writer, origin.fence);
-    if (succeeded && *run != 0 && index > m->runs[*run - 1].write_until) {
-        safety_fail(s, host, "fenced writes precede the next run",
-                    "entry %" PRIu64 " with token %" PRIu64
-                    " succeeded, but the next run had started at commit index %" PRIu64,
-                    index, origin.fence, m->runs[*run - 1].write_until);
-    }
-    if (!is_holder) {
-        *run = 0; /* A client may send the same command later. */
+    if (origin.fence != 0 && origin.fence_key.size == 0) {
+        uint64_t *writer = get_slot(&m->writers, hash_command(command, 0), origin.fence);
+        if (succeeded) {
+            check_write(s, host, index, *writer);
+        }
+        *writer = 0; /* A client may send the same command later. */
+    } else if (origin.fence != 0 && succeeded) {
+        struct fence_holders holders = fence_holders_of(origin.fence, origin.fence_key);
+        struct fence_holder holder;
+        while (fence_holders_next(&holders, &holder)) {
+            check_write(s, host, index, find_run(m, holder));
+        }
     }
 }
 

@@ -119,7 +119,7 @@ struct singleton_model {
     bool needs_cleanup;    /* a work program has started, and no cleanup since */
 };
 
-/* A run of leader-only work, or a holder of a lock or singleton. */
+/* A run of exclusive work; see struct script_run. */
 struct run_model {
     uint64_t token;
     raft_index write_until; /* commit index when the next run started, or UINT64_MAX */
@@ -129,7 +129,7 @@ struct fencing_model {
     struct run_model *runs;
     size_t count, capacity;
     /* The values are positions in runs, plus 1. */
-    struct pair_map latest;  /* (hash of the work's name, is_holder) -> latest run */
+    struct pair_map latest;  /* (hash of the work's name, is leader-only) -> latest run */
     struct pair_map writers; /* (hash of a holder's key or of a command, token) -> run, or 0 */
     raft_index checked;      /* highest index that any node has applied */
 };
