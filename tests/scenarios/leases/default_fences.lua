@@ -101,7 +101,7 @@ t.describe("the fence of a write", function()
     )
   end)
 
-  t.it("applies to the retry of a task, but not to its cancellation", function()
+  t.it("applies to the cancellation and the retry of a task", function()
     t.eq(
       run [[
       queue:define("job", idle)
@@ -110,6 +110,7 @@ t.describe("the fence of a write", function()
         local former = mk.lock.with("x", function(lock)
           depose(lock)
           note(outcome(queue:cancel(id)))
+          note(outcome(queue:cancel(id, { fence = false })))
           note(outcome(queue:retry(id)))
           note(queue:get(id).state)
           note(outcome(queue:retry(id, { fence = false })))
@@ -118,7 +119,7 @@ t.describe("the fence of a write", function()
         note(outcome(queue:retry(id, { fence = former })))
         note(select(2, pcall(queue.retry, queue, id, { fenced = true })):match "unknown option")
       end)]],
-      "ok fenced canceled ok fenced unknown option"
+      "fenced ok fenced canceled ok fenced unknown option"
     )
   end)
 
@@ -139,9 +140,13 @@ t.describe("the fence of a write", function()
       "a lock that is given the holder",
       'mk.lock.with("y", function() write { fence = held } end)',
     },
-    { "ok", "a lock", 'mk.lock.with("y", function() write() end)' },
+    { "fenced", "a lock", 'mk.lock.with("y", function() write() end)' },
     { "ok", "fence = false", "write { fence = false }" },
-    { "ok", "another fence", 'local lock <close> = mk.lock.acquire "y" write { fence = lock }' },
+    {
+      "fenced",
+      "another fence",
+      'local lock <close> = mk.lock.acquire "y" write { fence = lock }',
+    },
     { "ok", "a daemon", "mk.task.spawn_daemon(write)" },
     { "ok", "a monitor", "mk.health.monitor(function() write() return {} end)" },
     { "ok", "prepare", 'mk.singleton("s", idle, { prepare = write, check = mk.info })' },
@@ -166,8 +171,9 @@ t.describe("the fence of a write", function()
     t.eq(
       run [[
       local fences = assert(mk.machine.load "fences.sm.lua")
-      mk.while_leader("outer", function(lead)
-        mk.on("my.go", function() note(tostring(fences:propose "show" == lead.token)) end)
+      mk.while_leader("outer", function()
+        local token = assert(fences:propose "show")
+        mk.on("my.go", function() note(tostring(token > 0 and fences:propose "show" == token)) end)
         mk.emit "my.go"
       end)]],
       "true"

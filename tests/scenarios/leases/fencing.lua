@@ -266,7 +266,7 @@ t.describe("under one leader", function()
       start("unrelated", wait)
       local current = start("x", wait)
       return { write_all(canceled), write_all(replaced), write_all(current), write_all(running),
-        write_all(returned), current.token == canceled.token }
+        write_all(returned), current.token > replaced.token and replaced.token > canceled.token }
     ]]),
       { ENDED, ENDED, OK, OK, OK, true }
     )
@@ -341,7 +341,7 @@ t.describe("under one leader", function()
     t.eq({ write_as(c:programs()[1]), (write_as(c:programs()[2])) }, { "run_ended", "ok" })
   end, SIM)
 
-  t.it("a program under a lock receives the fence of the lock", function()
+  t.it("a program under a lock receives the token of the lock, and both keys", function()
     local c <close> = t.cluster { n = 1 }
     c:program("work", { run_ms = 1 })
     eval(c, START .. [[
@@ -351,7 +351,8 @@ t.describe("under one leader", function()
     ]])
     c:run_for(500)
     local run = c:programs()[1]
-    t.eq(run.env.MOONKEEPER_FENCE_KEY, ("lock/l/%016x"):format(run.env.MOONKEEPER_FENCE))
+    local lock_key = ("lock/l/%016x"):format(run.env.MOONKEEPER_FENCE)
+    t.match(run.env.MOONKEEPER_FENCE_KEY, "^all/23," .. lock_key .. ",%d+,6,run/s1$")
   end, SIM)
 
   t.it("a fenced write leaves its idempotency key to the next run", function()

@@ -53,7 +53,7 @@ t.describe("a worker on the leader", function()
     wait_worker(c, run.node)
     local runs = c:check_no_overlap { program = "worker" }
     t.eq(runs[1].code, 0)
-    t.eq(runs[1].arguments, tostring(runs[1].token))
+    t.eq(runs[1].arguments, runs[1].env.MOONKEEPER_FENCE)
   end, { modes = { "sim" }, seeds = 20 })
 
   t.it("is killed before peers are notified of a node crash", function()
