@@ -242,20 +242,64 @@ t.it("a cleanup requires an exclusive program [slow]", function()
   t.match(tostring(err), "kind a: cleanup requires argv")
 end, ONCE)
 
-t.it("a function that defers a command without its own lock causes a warning [slow]", function()
-  local c <close> = t.cluster { n = 1 }
-  c:program("remove", { run_ms = 10 })
-  c:start()
-  c:wait_leader()
-  local function run(body)
-    t.ok(c:node(1):eval(([[
-      local queue = mk.queue "q"
-      local function defer() mk.exec.defer { "remove" } end
-      queue:define("k", { exclusive = true, run = function() %s end })
-      return queue:submit "k" ]]):format(body)))
-    c:run_for(3000)
-    return t.ok(c:node(1):status()).problems
+t.describe("a command that the function of a task defers", function()
+  local function start(options, work)
+    local c = t.cluster {}
+    c:program("remove", { run_ms = 1500 })
+    c:program("job", work)
+    c:start()
+    c:wait_leader()
+    for _, node in ipairs(c:nodes()) do
+      t.ok(node:eval(([[
+        mk.queue("q"):define("k", { %s, run = function()
+          mk.task.map({ 1, 2 }, 2, function() return mk.exec.defer { "remove" } end)
+          mk.exec.run({ "job" }, { check = true })
+        end })
+        return true]]):format(options)))
+    end
+    return c
   end
-  t.eq(run "mk.lock.with('l', defer)", {})
-  t.match(t.ok(run("defer()")[1], "a warning").cause, "queue q calls mk.exec.defer")
-end, ONCE)
+
+  local function submit(c)
+    return t.ok(c:node(1):eval 'return mk.queue("q"):submit "k"')
+  end
+
+  local function wait_for_jobs(c, count)
+    return c:run_until(function()
+      return c:programs("job")[count]
+    end, 90000)
+  end
+
+  t.it("precedes the next task [slow]", function()
+    local c <close> = start("concurrency = 1", { run_ms = 100 })
+    for _ = 1, 3 do
+      submit(c)
+    end
+    wait_for_jobs(c, 3)
+    t.eq(#c:programs "remove", 4)
+    c:check_no_overlap { program = { "job", "remove" } }
+    t.eq(t.ok(c:node(1):status()).problems, {})
+  end, ONCE)
+
+  t.it("does not wait for the node's other tasks [slow]", function()
+    local c <close> = start("retries = 1, nodes = { 'n1' }", { run_ms = 20000 })
+    submit(c)
+    c:run_for(10000)
+    submit(c)
+    c:run_for(15000)
+    t.eq(#c:programs "remove", 2)
+    t.eq(c:programs("job")[2].ended_ms, nil)
+  end, ONCE)
+
+  for _, fault in ipairs { "partition", "pause", "crash", "restart" } do
+    t.it(("precedes the retry after a %s [slow]"):format(fault), function()
+      local c <close> = start("retries = 1", { run_ms = 3600000 })
+      c:allow_errors()
+      submit(c)
+      c:inject { fault = fault, target = wait_for_jobs(c, 1).node, for_ms = 80000 }
+      wait_for_jobs(c, 2)
+      t.eq(#c:programs "remove", 2)
+      c:check_no_overlap { program = { "job", "remove" } }
+    end, ONCE)
+  end
+end)

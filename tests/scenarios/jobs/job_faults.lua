@@ -192,7 +192,8 @@ end
 local function check(workload, fault, retries)
   local c <close> = t.cluster { n = 3 }
   local run, programs, fault_ms = run_with_fault(c, workload, fault, retries)
-  if fault.effect == "none" or fault.only_if_exclusive and not workload.exclusive then
+  local is_exclusive = workload.exclusive or retries > 0
+  if fault.effect == "none" or fault.only_if_exclusive and not is_exclusive then
     return t.eq({ run.state, run.attempt, #programs, programs[1].code }, { "done", 1, 1, 0 })
   end
   if fault.signal then
@@ -204,7 +205,7 @@ local function check(workload, fault, retries)
   end
   t.eq({ run.state, run.attempt, #programs }, { "done", 2, 2 })
   t.le(programs[2].started_ms - fault_ms, fault.within_ms or math.huge)
-  if workload.exclusive or not fault.may_overlap then
+  if is_exclusive or not fault.may_overlap then
     c:check_no_overlap { program = "work" }
   end
   c:check_token_order { program = "work" }

@@ -140,7 +140,7 @@ t.describe("a cleanup command", function()
 
   for fault, limit_ms in pairs { crash = 100, isolate = 2500, pause = 2500 } do
     apps.it(
-      ("runs, but does not delay the failover after c:%s [slow]"):format(fault),
+      ("precedes the next leader's work after c:%s [slow]"):format(fault),
       SCRIPT,
       function(app)
         local c <close>, id = start(app, 3)
@@ -148,8 +148,13 @@ t.describe("a cleanup command", function()
         t.eq(c:programs "undo", {})
         local failed_ms = c:now_ms()
         c[fault](c, id)
-        t.lt(wait_run(c, "work", 2).started_ms - failed_ms, limit_ms)
         t.lt(check_cleanup(c).started_ms - failed_ms, limit_ms)
+        if fault == "crash" then -- The guardian reports the end of the command.
+          return check_next_run_follows(c)
+        end
+        local started_ms = wait_run(c, "work", 2).started_ms
+        t.ge(started_ms, check_cleanup(c).ended_ms)
+        t.lt(started_ms - failed_ms, 16000)
       end
     )
   end
@@ -157,14 +162,12 @@ t.describe("a cleanup command", function()
   apps.it("precedes the next leadership of the same node", SCRIPT, function(app)
     local c <close>, id = start(app, 3)
     c:isolate(id)
-    local successor = wait_run(c, "work", 2).node
-    c:program("undo", { run_ms = 10, node = successor })
+    c:wait_leader(5000, { among = { id % 3 + 1, (id + 1) % 3 + 1 } })
     c:heal()
     c:run_for(500)
     t.ok(c:transfer(id))
-    local elected_ms, undo = c:now_ms(), check_cleanup(c)
-    t.lt(elected_ms, undo.ended_ms)
-    t.ge(wait_run(c, "work", 3).started_ms, undo.ended_ms)
+    t.lt(c:now_ms(), check_cleanup(c).ended_ms)
+    check_next_run_follows(c)
   end)
 end)
 
@@ -239,19 +242,24 @@ t.describe("a cleanup command that does not succeed [slow]", function()
     c:program("undo", { node = id })
     c:allow_errors "a cleanup command of an earlier run has not finished"
     c:crash(id, { auto_restart = true })
-    wait_run(c, "work", 2)
     c:run_for(2000)
     t.ok(c:transfer(id))
     t.match(wait_problem(c, id, "script_error").cause, "earlier run has not finished")
-    t.ne(wait_run(c, "work", 3).node, id)
+    c:run_for(15000)
+    t.ne(c:wait_leader().id, id)
+    t.eq(#c:programs "work", 1)
   end, { timeout_ms = 120000 })
 end)
 
-t.it("a cleanup command does not delay the transfer from an unhealthy leader [slow]", function()
-  local c <close>, id = start(deployed, 3)
-  t.ok(c:node(id):eval 'return require("moonkeeper.core").request("transfer", nil, nil, true)')
-  t.lt(wait_run(c, "work", 2).started_ms, check_cleanup(c).ended_ms)
-end)
+t.it(
+  "a cleanup command delays the next work, but not an unhealthy leader's transfer [slow]",
+  function()
+    local c <close>, id = start(deployed, 3)
+    t.ok(c:node(id):eval 'return require("moonkeeper.core").request("transfer", nil, nil, true)')
+    t.lt(c:now_ms(), check_cleanup(c).ended_ms)
+    check_next_run_follows(c)
+  end
+)
 
 t.it("the default time limit of a cleanup command grows with the lease [slow]", function()
   local c <close> = t.cluster { n = 1 }
