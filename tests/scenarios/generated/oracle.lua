@@ -90,6 +90,35 @@ function oracle.check_fencing(c)
   until not page.next
 end
 
+-- Returns the token of the holder that began last. A list is all/SIZE,KEY,TOKEN,SIZE,KEY..., and
+-- the keys of the generated scripts have no commas.
+local function find_newest_token(env)
+  local newest = tonumber(env.MOONKEEPER_FENCE)
+  for token in (env.MOONKEEPER_FENCE_KEY or ""):gmatch ",(%d+),%d+," do
+    newest = math.max(newest, tonumber(token))
+  end
+  return newest
+end
+
+--- Checks that each program has a token, which is higher than that of any earlier holder.
+function oracle.check_tokens(c)
+  if networks[c] then
+    return -- The work consists of addresses and units, which have no token.
+  end
+  local previous
+  for _, run in ipairs(c:programs()) do
+    if IS_WORK[run.name] then
+      local token = t.ok(find_newest_token(run.env), describe_run(run) .. " has no token")
+      local holders = run.node .. " " .. run.env.MOONKEEPER_FENCE_KEY
+      local is_same_run = previous and previous.holders == holders and previous.token == token
+      if previous and not is_same_run and token <= previous.token then
+        t.fail(("%s has the token %d after %d"):format(describe_run(run), token, previous.token))
+      end
+      previous = { token = token, holders = holders }
+    end
+  end
+end
+
 -- ---- stalls -------------------------------------------------------------------------------------
 
 --- Checks that a run is still in progress.

@@ -25,7 +25,7 @@
 --   timers      timers belong to the work;
 --   callbacks   the programs of callbacks run under the leases of the work;
 --   holder      holder:release() stops the work;
---   fence       the default fence of a write is that of the work;
+--   fence       the work is among the holders that fence a write;
 --   cleanup     cleanup commands finish before the next holder starts;
 --   lock        the lock "work" is released when it is not needed;
 --   every_node  each node must deliver each change.
@@ -33,6 +33,14 @@ local parts = {}
 
 local function submit(node, key)
   node:propose("mk.jobs", "submit", { queue = "jobs", kind = "job", args = key })
+end
+
+-- The idempotency key allows only one task, whose attempts must not overlap.
+local function submit_once(options)
+  return function(node)
+    local args = { queue = "jobs", kind = "job", key = "once", retries = options.retries }
+    node:propose("mk.jobs", "submit", args)
+  end
 end
 
 parts.RETURN_CHECK = "local ok, err = %s\nif not ok then return $(nil|nil|ok|false), err end"
@@ -207,11 +215,10 @@ end
 
 local WITH = to_set "lock task timers callbacks holder fence cleanup"
 
+local ACQUIRED = to_set "lock fence"
+
 local function hold(call)
-  return {
-    ("local lock <close> = assert(%s)\n$check $next(lock)"):format(call),
-    gives = { lock = true },
-  }
+  return { ("local lock <close> = assert(%s)\n$check $next(lock)"):format(call), gives = ACQUIRED }
 end
 
 parts.LOCKS = {
@@ -224,7 +231,7 @@ parts.LOCKS = {
   },
   {
     '$check mk.lock.with("work", function() return mk.lock.with(mk.info().id, $next) end)',
-    gives = to_set "lock task timers callbacks holder cleanup",
+    gives = WITH,
   },
   hold 'mk.lock.acquire "work"',
   hold 'mk.lock.acquire("work", { timeout_ms = $(500|8000) })',
@@ -233,7 +240,7 @@ parts.LOCKS = {
   hold 'assert(mk.task.map({ "work" }, 1, function(name) return mk.lock.acquire(name) end))[1]',
   {
     'local lock <close> = assert(mk.lock.acquire("work", { ttl_ms = 6000 }))\n$check $next(lock)',
-    gives = { lock = true },
+    gives = ACQUIRED,
     interrupts = true,
   },
   {
@@ -241,19 +248,34 @@ parts.LOCKS = {
     local lock <close> = assert(mk.lock.acquire "work")
     local inner <close> = assert(mk.lock.acquire(mk.info().id))
     $check $next(lock)]],
-    gives = { lock = true },
+    gives = ACQUIRED,
   },
   {
     [[
     local lock <close> = assert(mk.lock.acquire "work")
     $check mk.lock.with(mk.info().id, $next)]],
-    gives = { lock = true },
+    gives = ACQUIRED,
   },
-  { 'local lock = assert(mk.lock.acquire "work")\n$check $next(lock)' },
+  { 'local lock = assert(mk.lock.acquire "work")\n$check $next(lock)', gives = { fence = true } },
+}
+
+-- Locks within exclusive work. They exclude no other host, so only the enclosing work does.
+parts.INNER_LOCKS = {
+  {
+    "$check mk.lock.with(mk.info().id, $next)",
+    gives = to_set "task timers callbacks holder fence cleanup",
+  },
+  { "local lock <close> = assert(mk.lock.acquire(mk.info().id))\n$check $next(arg)" },
 }
 
 local SINGLETON = to_set "timers callbacks holder fence cleanup"
-local LEADER = to_set "task timers callbacks holder fence"
+local LEADER = to_set "task timers callbacks holder fence cleanup"
+local ATTEMPT = to_set "task timers callbacks fence cleanup"
+
+local function define_kind(options, poke)
+  local template = 'mk.queue("jobs"):define("job", { run = function() return $next() end, %s })'
+  return { template:format(options), gives = ATTEMPT, poke = poke }
+end
 
 -- Top-level code that calls the chain exclusively.
 parts.EXCLUSIVE_CALLBACKS = {
@@ -278,15 +300,9 @@ parts.EXCLUSIVE_CALLBACKS = {
     gives = LEADER,
     interrupts = true,
   },
-  {
-    [[
-    mk.queue("jobs"):define("job", {
-      run = function() return $next() end,
-      exclusive = true, concurrency = 1, retries = $(0|5),
-    })]],
-    gives = { task = true, timers = true, callbacks = true },
-    poke = submit,
-  },
+  define_kind("concurrency = 1, retries = $(0|5)$(|, exclusive = true)", submit),
+  define_kind("retries = 5", submit_once {}),
+  define_kind("", submit_once { retries = 5 }),
 }
 
 local function run_with_requests(request)

@@ -114,6 +114,7 @@ end
 function scripts.exclusive(is_steady)
   local chain = new_chain(is_steady)
   chain:add(parts.EXCLUSIVE_CALLBACKS)
+  chain:add(parts.INNER_LOCKS, pick { 0, 0, 1 })
   return add_program(chain)
 end
 

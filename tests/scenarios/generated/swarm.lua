@@ -207,6 +207,7 @@ local function try_exclusion()
   disturb()
   c:run_for(AFTERMATH_MS)
   oracle.check_exclusion(c)
+  oracle.check_tokens(c)
   oracle.check_fencing(c)
 end
 
