@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "node/core/promise_file.h"
 #include "node/node.h"
 #include "scenario/target.h"
 #include "store/inline_disk.h"
@@ -88,8 +89,11 @@ enum err write_log(const struct write_log *w, struct errmsg *errmsg)
         slice_close(&entries[i].body);
     }
     free(entries);
-    if (write_state.err != ERR_OK || write_state.durable) {
+    if (write_state.err != ERR_OK) {
         return write_state.err;
+    }
+    if (write_state.durable) {
+        return promise_file_write(w->fs, 0, errmsg); /* The node has never made a promise. */
     }
     /* A write that has neither failed nor completed is waiting for space. */
     return err_format(errmsg, ERR_NO_SPACE, "cannot write the log of %s: no space left",

@@ -8,7 +8,6 @@
 #include "base/min.h"
 #include "base/rng.h"
 #include "lua/embed.h"
-#include "node/core/promise_file.h"
 #include "os/system_zones.h"
 #include "scenario/sim/internal.h"
 #include "scenario/write_log.h"
@@ -419,9 +418,6 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
             .term = term,
         };
         enum err err = write_log(&w, errmsg);
-        if (err == ERR_OK) {
-            err = promise_file_write(w.fs, o->node.raft.lease_us, errmsg);
-        }
         sim_fs_crash_process(fs); /* release open files and locks */
         sim_process_skip_startup_delay(cluster_host(t->cluster, i));
         if (err != ERR_OK) {
