@@ -63,7 +63,7 @@ class AppDebugging(unittest.TestCase):
         for node in "n1", "n2":
             self.assertIn(f'{node} app: "started\\27" answer=42', text)
             self.assertIn(f"{node} app: from a child", text)
-            self.assertRegex(tasks, rf"{node} +app .* task +\S*app.lua:3 +\d+\w+ +task.recv")
+            self.assertRegex(tasks, rf"{node} +app .* task +\S*app.lua:3 +[\d.]+ \w+ +task.recv")
             self.assertRegex(tasks, rf"{node} +app .* timer +\S*app.lua:4 ")
         self.assertIn("app.lua:2: in 'hang'", tasks)
 

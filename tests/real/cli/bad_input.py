@@ -436,7 +436,7 @@ class Offline(unittest.TestCase):
             )
             lint(OK, "x = { mk = {} } print(x.mk.d, mk.saved and mk.saved.e)", "a.lua: ok\n")
             lint(OK, "assert(mk.config.get 'url')", short)
-            lint(OK, "error('config: one of url and argv is needed', 0)", short)
+            lint(OK, "mk.unstable.config.reject 'one of url and argv is needed'", short)
             lint(ERROR, "mk.config.declare { n = { type = 'integer' } } mk.no_such()", "a.lua:2:")
             # Modules.
             missing = "a.lua:2: module 'absent' not found:"

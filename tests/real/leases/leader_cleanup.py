@@ -74,22 +74,33 @@ class LeaderCleanup(unittest.TestCase):
         self.assertEqual(self.read(2), [f"inner {node.name}", f"outer {node.name}"])
         (self.dir / "go").unlink()
 
-    def expect_failover(self, node):
-        begin, work = sorted(self.read(2))
-        self.assertEqual(begin, f"begin {node.name}")
-        self.finish_cleanup(node)
-        return self.node_of(work, "work")
+    def expect_wait_for(self, node):
+        """Waits until the next leader reports that its work is waiting for the node's commands."""
+        self.assertEqual(self.read(1), [f"begin {node.name}"])
+        cause = f"leader-only work role waits for the cleanup commands on {node.name}"
+        others = [other for other in self.cluster.nodes if other is not node]
+        wait_until(
+            lambda: any(cause in x["cause"] for o in others for x in o.status()["problems"]),
+            SECONDS,
+            "the report of the wait",
+        )
 
-    def test_failover_does_not_wait_after_a_kill_or_a_pause(self):
+    def test_failover_waits_after_a_kill_or_a_pause(self):
         leader = self.start(3)
         self.cluster.wait_settled(SECONDS)
         leader.kill()
-        leader = self.expect_failover(leader)
+        self.expect_wait_for(leader)
+        self.finish_cleanup(leader)
+        leader = self.node_of(self.read(1)[0], "work")
+
         self.cluster.wait_settled(SECONDS)
         pid = leader.node_pid()
         os.kill(pid, signal.SIGSTOP)
         self.addCleanup(os.kill, pid, signal.SIGCONT)
-        self.expect_failover(leader)
+        self.expect_wait_for(leader)
+        self.finish_cleanup(leader)
+        os.kill(pid, signal.SIGCONT)  # The node reports that its commands have ended.
+        self.assertIsNot(self.node_of(self.read(1)[0], "work"), leader)
 
     def test_transfer_waits(self):
         leader = self.start(3)

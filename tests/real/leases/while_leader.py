@@ -115,10 +115,8 @@ class WhileLeader(unittest.TestCase):
         seen = spans(self.cluster)
         for earlier, later in zip(seen, seen[1:]):
             self.assertLess(earlier.last_tick, later.begin, f"{earlier} and {later} overlap")
-            if (earlier.node, earlier.term) == (later.node, later.term):
-                self.assertEqual(earlier.token, later.token)  # The lease expired and was renewed.
-            else:
-                self.assertLess(earlier.token, later.token, "fencing tokens must increase")
+            self.assertLess(earlier.token, later.token, "fencing tokens must increase")
+            if earlier.node != later.node:
                 self.assertLess(earlier.term, later.term)
         return self.spans()
 

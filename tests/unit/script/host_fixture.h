@@ -76,13 +76,13 @@ static inline void fixture_write(void *sink, const char *line, size_t size_bytes
 }
 /* Answers the requests with which a tenure starts: no earlier leader has left a cleanup command, and
  * the token is that of the leadership. Returns false for any other request. */
-static inline bool fixture_start_tenure(struct fixture *f, const struct script_request *request)
+static inline bool fixture_start_tenure(struct script_host *host, const struct script_request *request)
 {
     static const char records[] = "mk.cleanup/";
     const struct bytes params = slice_bytes(request->params);
     struct buffer result = {0};
     if (strcmp(request->method, "tenure_token") == 0) {
-        write_u64(&result, f->host->leadership.token);
+        write_u64(&result, host->leadership.token);
     } else if (strcmp(request->method, "query") == 0 &&
                memmem(params.data, params.size, records, strlen(records)) != NULL) {
         write_map(&result, 1);
@@ -91,15 +91,15 @@ static inline bool fixture_start_tenure(struct fixture *f, const struct script_r
     } else {
         return false;
     }
-    script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
+    script_host_reply(host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
     buffer_close(&result);
-    f->has_replied = true;
     return true;
 }
 static inline void fixture_request(void *ctx, struct script_request *request)
 {
     struct fixture *f = ctx;
-    if (fixture_start_tenure(f, request)) {
+    if (fixture_start_tenure(f->host, request)) {
+        f->has_replied = true;
         script_request_free(request);
         return;
     }

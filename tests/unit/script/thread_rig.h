@@ -45,6 +45,10 @@ static inline void rig_write(void *sink, const char *line, size_t size_bytes)
 static inline void rig_request(void *ctx, struct script_request *request)
 {
     struct rig *rig = ctx;
+    if (fixture_start_tenure(rig->host, request)) {
+        script_request_free(request);
+        return;
+    }
     assert_true(queue_push(&rig->requests, request));
 }
 
