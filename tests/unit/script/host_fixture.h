@@ -76,7 +76,8 @@ static inline void fixture_write(void *sink, const char *line, size_t size_bytes
 }
 /* Answers the requests with which a tenure starts: no earlier leader has left a cleanup command, and
  * the token is that of the leadership. Returns false for any other request. */
-static inline bool fixture_start_tenure(struct script_host *host, const struct script_request *request)
+static inline bool fixture_start_tenure(struct script_host *host,
+                                        const struct script_request *request)
 {
     static const char records[] = "mk.cleanup/";
     const struct bytes params = slice_bytes(request->params);
