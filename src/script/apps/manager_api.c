@@ -161,7 +161,9 @@ static void push_leader_work(lua_State *L, const struct script_host *host, const
     set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
     set_bool(L, "has_released", hook->lead.has_released);
     set_bool(L, "has_stopped", hook->lead.has_stopped);
-    set_bool(L, "awaits_predecessor", hook->calls == 0 && lead_has_tenure(hook->app, hook->name));
+    const bool follows_removed_hook = hook->calls == 0 && lead_has_tenure(hook->app, hook->name);
+    const bool is_starting = hook->call != NULL && lead_state(hook) == LEAD_WAITING;
+    set_bool(L, "awaits_predecessor", follows_removed_hook || is_starting);
     const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
     if (lead_state(hook) == LEAD_RUNNING) {
         set_u64(L, "running_ms", age_ms);
@@ -179,9 +181,10 @@ static void push_leader_work(lua_State *L, const struct script_host *host, const
 
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
  * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?,
- * timeouts_ms?} for each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
- * running_ms and done_ms are the age of a tenure that is in progress or has returned. The last
- * four describe a tenure that has failed during this leadership or has stopped the hook. */
+ * timeouts_ms?} for each while_leader hook. A predecessor is a tenure of a removed hook with the
+ * same name, or whatever the wrapper of a tenure waits for. running_ms and done_ms are the age of a
+ * tenure that is in progress or has returned. The last four describe a tenure that has failed
+ * during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);

@@ -1,4 +1,4 @@
--- Leader-only work starts after its app's cleanup commands on earlier leaders have ended or timed out.
+-- Leader-only work waits for its app's cleanup commands on earlier leaders.
 local source_app = require "lib.source_app"
 local t = require "moonkeeper.test"
 
@@ -165,6 +165,25 @@ t.it(
     t.lt(wait_promotion(c, 2).started_ms - healed_ms, 3000)
   end
 )
+
+t.it("the trial of a version lasts until its work has run", function()
+  local c <close> = t.cluster {}
+  c:program("promote", { run_ms = 1 })
+  c:program("demote", { run_ms = 1 })
+  c:start()
+  c:allow_errors "broken"
+  local function deploy(body)
+    local opts = { config = { source = ROLE:format(body) }, trial_ms = 500 }
+    return c:deploy("role", "tests/scenarios/scripts/source.lua", opts)
+  end
+  t.ok(deploy 'mk.exec.defer({ "demote" }, { timeout_ms = 30000 })')
+  local id = c:wait_leader().id
+  c:crash(id, { host = true })
+  wait_successor(c, id)
+  local version, err = deploy 'error "broken"'
+  t.eq(version, nil)
+  t.match(tostring(err), "broken")
+end)
 
 t.it("work that restarts often leaves no record and no lease behind [slow]", function()
   local c <close> = start(DEFER .. ' error "planted"', { run_ms = 10 })
