@@ -250,8 +250,8 @@ end
 
 -- Starting ----------------------------------------------------------------------------------------
 
--- Returns the options for core.process_start(). `output` is as in start(). `lease` is the lease that
--- the caller holds, and `keeper` is its keeper; both may be nil.
+-- Returns the options for core.process_start(). `output` is as in start(). `lease` is the lease
+-- that the caller holds, and `keeper` is its keeper; both may be nil.
 local function build_spec(opts, output, lease, keeper)
   local env = fence.environment(opts.env, holds.list(), keeper)
   local spec = {

@@ -1,7 +1,7 @@
 -- The health problems of a node that does not run the accepted version of an app.
 --
--- The details of such a problem are { version }. Release 0.11 has no details, and its CLI recognizes
--- the heading of the cause, so the headings must stay for as long as an upgrade can start there.
+-- The details of such a problem are { version }. Release 0.11 has no details, and its CLI
+-- recognizes the heading of the cause, so the headings must stay while an upgrade can start there.
 local load_problem = { FAILED = "app_not_deployed", OUTDATED = "app_outdated" }
 
 local HEADINGS = {

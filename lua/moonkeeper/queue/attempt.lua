@@ -23,7 +23,6 @@ local exec = require "moonkeeper.api.exec"
 local fence = require "moonkeeper.api.lease.fence"
 local own_lease = require "moonkeeper.queue.own_lease"
 local program = require "moonkeeper.work.program"
-local task = require "moonkeeper.api.task"
 
 local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue

@@ -372,8 +372,8 @@ local function is_exclusive(class, definition)
   if definition.exclusive ~= nil then
     return definition.exclusive
   end
-  -- Otherwise, an attempt is exclusive if the cluster would replace it after its loss: by a retry, or
-  -- by the next run that waits for its place. Any other attempt can outlast a loss of the quorum.
+  -- Otherwise, an attempt is exclusive if the cluster would replace it after its loss: by a retry,
+  -- or by the next run that waits for its place. Any other can outlast a loss of the quorum.
   local has_retries = class.has_retries
   if has_retries == nil then
     has_retries = definition.retries > 0

@@ -1,5 +1,5 @@
--- Gives an attempt its own lease, which it needs for a cleanup command. Such a command runs when its
--- lease ends, and the session's lease outlasts the attempt.
+-- Gives an attempt its own lease, which it needs for a cleanup command. Such a command runs when
+-- its lease ends, and the session's lease outlasts the attempt.
 --
 -- The lease is an inner lease of the session's. The attempt's work is already running, so the work
 -- of the lease only stands in for it: it ends when the attempt's work ends, and stops that work if

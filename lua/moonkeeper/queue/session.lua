@@ -50,8 +50,8 @@ local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the l
 ---@field executor queue.Executor
 ---@field terms queue.Terms
 ---@field is_exclusive boolean
----@field lease mk.Lease?
----@field previous_lease mk.Lease? The last lease that had to be replaced.
+---@field lease lease.Lease?
+---@field previous_lease lease.Lease? The last lease that had to be replaced.
 ---@field attempts table<integer, queue.Attempt> Attempts whose results have not been delivered, by `number`.
 ---@field unstarted queue.Attempt[] Attempts that the session's task has yet to start.
 ---@field wake mk.TaskEvent

@@ -239,9 +239,9 @@ function invariants.at_least_once(c, opts)
   return selection.effects
 end
 
--- Groups runs by the sequence that their tokens come from. Each lock, singleton and queue has its own
--- sequence, and the keys of all of its holders are in one directory, which identifies it. The token
--- belongs to the first key of a list; see src/wire/fence.h.
+-- Groups runs by the sequence that their tokens come from. Each lock, singleton and queue has its
+-- own sequence, and the keys of all of its holders are in one directory, which identifies it. The
+-- token belongs to the first key of a list; see src/wire/fence.h.
 local function environment_key(run)
   local fence_key = run.env.MOONKEEPER_FENCE_KEY or ""
   local size, rest = fence_key:match "^all/(%d+),(.*)"

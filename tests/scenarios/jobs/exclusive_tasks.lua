@@ -8,8 +8,8 @@ t.requires "sim"
 
 local LONG = { timeout_ms = 200000 }
 
--- Starts the first of the given submissions, and cuts off its node for longer than any lease. Returns
--- the runs of the program.
+-- Starts the first of the given submissions, and cuts off its node for longer than any lease.
+-- Returns the runs of the program.
 local function run_through_partition(kind, submissions)
   local c <close> = t.cluster { stall_tolerance_ms = 2000, heartbeat_ms = 300 }
   c:program "job"

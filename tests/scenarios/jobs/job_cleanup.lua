@@ -243,7 +243,7 @@ t.it("a cleanup requires an exclusive program [slow]", function()
 end, ONCE)
 
 t.describe("a command that the function of a task defers", function()
-  local function start(options, work)
+  local function start_task(options, work)
     local c = t.cluster {}
     c:program("remove", { run_ms = 1500 })
     c:program("job", work)
@@ -271,7 +271,7 @@ t.describe("a command that the function of a task defers", function()
   end
 
   t.it("precedes the next task [slow]", function()
-    local c <close> = start("concurrency = 1", { run_ms = 100 })
+    local c <close> = start_task("concurrency = 1", { run_ms = 100 })
     for _ = 1, 3 do
       submit(c)
     end
@@ -282,7 +282,7 @@ t.describe("a command that the function of a task defers", function()
   end, ONCE)
 
   t.it("does not wait for the node's other tasks [slow]", function()
-    local c <close> = start("retries = 1, nodes = { 'n1' }", { run_ms = 20000 })
+    local c <close> = start_task("retries = 1, nodes = { 'n1' }", { run_ms = 20000 })
     submit(c)
     c:run_for(10000)
     submit(c)
@@ -293,7 +293,7 @@ t.describe("a command that the function of a task defers", function()
 
   for _, fault in ipairs { "partition", "pause", "crash", "restart" } do
     t.it(("precedes the retry after a %s [slow]"):format(fault), function()
-      local c <close> = start("retries = 1", { run_ms = 3600000 })
+      local c <close> = start_task("retries = 1", { run_ms = 3600000 })
       c:allow_errors()
       submit(c)
       c:inject { fault = fault, target = wait_for_jobs(c, 1).node, for_ms = 80000 }

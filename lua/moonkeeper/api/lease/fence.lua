@@ -2,8 +2,8 @@
 --
 -- A write is fenced by all *holders* of its task, and is rejected if any of them has been replaced.
 -- The holders are the enclosing leader-only work, singleton, locks and attempt of a queue, and the
--- locks that the task has acquired. The option `fence` adds a holder, or removes all if it is false.
--- src/wire/fence.h defines the fence key that names them.
+-- locks that the task has acquired. The option `fence` adds a holder, or removes all if it is
+-- false. src/wire/fence.h defines the fence key that names them.
 --
 -- A hook for a promotion (src/script/hooks/states.h) has no holder. Its writes are not forwarded to
 -- another leader, except in its deferred functions.
@@ -45,8 +45,8 @@ local contexts = setmetatable({}, { __mode = "k" }) ---@type table<mk.Task, fenc
 
 -- ---- contexts -----------------------------------------------------------------------------------
 
--- Returns the context of a task, by default the current one. Leader-only work is started by the node
--- and has no entry in `contexts`, so its context is built here.
+-- Returns the context of a task, by default the current one. Leader-only work is started by the
+-- node and has no entry in `contexts`, so its context is built here.
 ---@return fence.Context
 local function find_context(task)
   local context = next(contexts) and core.lookup_inherited(contexts, task)
@@ -95,9 +95,10 @@ local function is_newer(a, b)
   return a.token > b.token
 end
 
--- Returns the holders of a context, innermost first, followed by the locks of the given holds, newest
--- first. The first holder supplies the token that a program presents to other systems. That token
--- must not depend on a lock that is only acquired for a while, or it would go down after the release.
+-- Returns the holders of a context, innermost first, followed by the locks of the given holds,
+-- newest first. The first holder supplies the token that a program presents to other systems. That
+-- token must not depend on a lock that is only acquired for a while, or it would go down after the
+-- release.
 ---@param acquired lease.Hold[]
 ---@return fence.Holder[]
 local function list_holders(context, acquired)
@@ -155,14 +156,15 @@ end
 
 -- ---- programs -----------------------------------------------------------------------------------
 
---- Returns a copy of `env` with the variables that fence the writes of a program, or `env` itself if
---- there is no holder. A token that the caller has put in `env` is kept.
+--- Returns a copy of `env` with the variables that fence the writes of a program, or `env` itself
+--- if there is no holder. A token that the caller has put in `env` is kept.
 ---@param acquired lease.Hold[] The acquired locks under which the program runs.
 ---@param owner mk.Task? The task that owns the program, if it is not the current one.
 function fence.environment(env, acquired, owner)
   local context = find_context(owner)
   local holders = list_holders(context, acquired)
-  -- A singleton that is not exclusive fences no write by default, but its programs may ask for that.
+  -- A singleton that is not exclusive fences no write by default, but its programs may ask for
+  -- that.
   if not context.holder and context.work then
     table.insert(holders, 1, context.work)
   end

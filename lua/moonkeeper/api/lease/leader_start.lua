@@ -1,8 +1,8 @@
 -- Starts the function of a tenure, which is one execution of leader-only work.
 --
 -- The node has already waited for the earlier tenures on this host (src/script/lead/lead.h). The
--- function also waits for the app's cleanup commands on earlier leaders. The token is obtained after
--- all waits, so that it exceeds the tokens of the work that the tenure has waited for.
+-- function also waits for the app's cleanup commands on earlier leaders. The token is obtained
+-- after all waits, so that it exceeds the tokens of the work that the tenure has waited for.
 local backoff = require "moonkeeper.util.backoff"
 local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"

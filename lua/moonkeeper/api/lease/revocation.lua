@@ -1,5 +1,5 @@
--- Revokes a lease without waiting, also if the cluster is out of reach for now. The app manager then
--- makes further attempts, even after a restart of the node; see apps.manager.revocations.
+-- Revokes a lease without waiting, also if the cluster is out of reach for now. The app manager
+-- then makes further attempts, even after a restart of the node; see apps.manager.revocations.
 local core = require "moonkeeper.core"
 
 local EVENT = "moonkeeper.revocation"
