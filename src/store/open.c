@@ -216,7 +216,6 @@ enum err store_open(const struct store_options *options, struct store **out,
     log_info(s->options.log, "store opened", log_bool("fresh", recovered->fresh),
              log_u64("term", recovered->term), log_u64("base", recovered->base.index),
              log_u64("last", recovered->last.index));
-    store_start_maintenance(s);
     *out = s;
     return ERR_OK;
 }

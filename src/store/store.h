@@ -119,8 +119,8 @@ struct store_recovered {
 enum err store_open(const struct store_options *options, struct store **out,
                     struct store_recovered *recovered, struct errmsg *errmsg);
 
-/* Frees the store and releases its lock. The executor must have stopped. Pending writes are
- * silently dropped; see store_idle(). Accepts NULL. */
+/* Frees the store and releases its lock. The executor must have stopped, unless the store is idle,
+ * as it is after store_open(). Pending writes are silently dropped. Accepts NULL. */
 void store_close(struct store *s);
 
 /* ---- writing -------------------------------------------------------------------------------- */

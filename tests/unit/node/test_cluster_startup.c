@@ -120,6 +120,28 @@ static void submitted_command_is_ordered_after_install(void **ctx)
     rig_end(c);
 }
 
+/* The start fails at each of its disk operations in turn, also after the store has been opened. */
+static void first_start_can_be_interrupted_anywhere(void **ctx)
+{
+    (void)ctx;
+    bool has_started = false;
+    for (uint64_t operations = 1; !has_started; operations++) {
+        struct cluster_options o = cluster_defaults(operations);
+        struct cluster *c = cluster_new(&o);
+        sim_process_crash_in_recovery(cluster_host(c, 0), operations);
+        cluster_boot_all(c);
+        assert_true(cluster_run(c, 20 * MS));
+        has_started = sim_process_node(cluster_host(c, 0)) != NULL;
+        if (!has_started) {
+            sim_process_boot(cluster_host(c, 0));
+            assert_true(cluster_run(c, 20 * MS));
+        }
+        assert_int_not_equal(cluster_await_leader(c, 5 * SECOND), CLUSTER_NO_HOST);
+        assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);
+        rig_end(c);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -128,6 +150,7 @@ int main(void)
         cmocka_unit_test(reads_after_election_wait_for_machine),
         cmocka_unit_test(submitted_command_is_ordered_after_install),
         cmocka_unit_test(failed_install_does_not_block_requests),
+        cmocka_unit_test(first_start_can_be_interrupted_anywhere),
     };
     return cmocka_run_group_tests_name("node/cluster_startup", tests, NULL, NULL);
 }

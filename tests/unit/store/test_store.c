@@ -72,6 +72,7 @@ static void writes_during_sync_are_batched(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
+    store_poll(r->store); /* Maintenance must not come between the batches. */
     rig_run(r);
     rig_write(r, 1, 1, 1, 1, 50);
     for (uint64_t i = 2; i <= 20; i++) {
