@@ -53,9 +53,10 @@ local BARRIER_MS = 1000
 ---@field companions table<string, true> All work of the version to which it belongs.
 
 ---@class succession.View What the rule needs to know about an app.
----@field own table<string, true> The work in this node's latest declaration.
+---@field own table<string, true> The work in this node's latest declaration. Empty while no node has
+--- recorded the version that the app has loaded.
 ---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
----@field is_own_wanted boolean? True if this node's latest declaration belongs to the wanted version.
+---@field is_own_wanted boolean? True if this node runs the wanted version.
 ---@field leftovers succession.Leftover[]
 ---@field is_refreshing boolean? True once a reader has asked this node to update its declarations.
 
@@ -217,8 +218,9 @@ local function list_leftovers(records, by_version, own_version)
   return leftovers
 end
 
+---@param loaded_number integer? Number of the version that the app has loaded, or is applying.
 ---@return succession.View? view Nil if a read fails.
-local function read_view(app)
+local function read_view(app, loaded_number)
   local records = succession.list_records(app)
   if not records then
     return nil
@@ -235,10 +237,16 @@ local function read_view(app)
     view.wanted = by_version[wanted.id] or (deployed.current and by_version[deployed.current.id])
   end
   local own = find_own_declaration(records)
-  if own then
+  if not own then
+    return view
+  end
+  -- The declaration follows the load. Until then, it also lists the work that has kept its name.
+  local is_loaded = wanted and wanted.version == loaded_number
+  local own_version = is_loaded and wanted.id or own.version
+  if by_version[own_version] then
     view.own = own.work
-    view.is_own_wanted = wanted ~= nil and wanted.id == own.version
-    view.leftovers = list_leftovers(records, by_version, own.version)
+    view.is_own_wanted = wanted ~= nil and wanted.id == own_version
+    view.leftovers = list_leftovers(records, by_version, own_version)
   end
   return view
 end
@@ -283,7 +291,8 @@ local function read_shared_view()
   if not next_read then
     next_read = core.spawn_shared(function()
       next_read = nil
-      return read_view(core.info().app)
+      local info = core.info()
+      return read_view(info.app, info.app_version)
     end)
     core.set_urgent(next_read, URGENT)
   end

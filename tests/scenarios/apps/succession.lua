@@ -132,28 +132,49 @@ t.it("workers with a new prefix wait for those with the old one [slow]", functio
   t.eq(#c:check_no_overlap { program = "slow" }, 3)
 end, LONG)
 
-for _, is_rollback in ipairs { false, true } do
-  local how = is_rollback and "a rollback" or "a deployment"
-  t.it(("a worker waits for the one that %s merges into it [slow]"):format(how), function()
-    local function deploy_workers(...)
-      t.ok(c:deploy("app", "bundled:worker", { config = { workers = { ... } }, trial_ms = 1000 }))
-    end
-    local merged = { name = "a", argv = { "job", "1,2" }, nodes = { "n" .. first } }
-    if is_rollback then
-      deploy_workers(merged)
-    end
-    deploy_workers(
-      { name = "a", argv = { "job", "1" }, nodes = { "n" .. first } },
-      { name = "b", argv = { "slow", "2" }, nodes = { "n" .. leader } }
-    )
-    if is_rollback then
-      t.ok(c:rollback "app")
-    else
-      deploy_workers(merged)
-    end
-    t.ge(wait_running("1,2").started_ms, list_runs("2")[1].ended_ms or math.huge)
-  end, LONG)
+local function test_merge_of_workers(is_rollback, is_on_one_node)
+  local function deploy_workers(...)
+    t.ok(c:deploy("app", "bundled:worker", { config = { workers = { ... } }, trial_ms = 1000 }))
+  end
+  local merged = { name = "a", argv = { "job", "1,2" }, nodes = { "n" .. first } }
+  if is_rollback then
+    deploy_workers(merged)
+  end
+  deploy_workers(
+    { name = "a", argv = { "other", "1" }, nodes = { "n" .. first } },
+    { name = "b", argv = { "slow", "2" }, nodes = { "n" .. (is_on_one_node and first or leader) } }
+  )
+  if is_rollback then
+    t.ok(c:rollback "app")
+  else
+    deploy_workers(merged)
+  end
+  t.ge(wait_running("1,2").started_ms, list_runs("2")[1].ended_ms or math.huge)
 end
+
+for _, how in ipairs { "a deployment", "a rollback" } do
+  for _, where in ipairs { "one node", "two nodes" } do
+    t.it(
+      ("a worker waits for the one that %s merges into it, on %s [slow]"):format(how, where),
+      function()
+        test_merge_of_workers(how == "a rollback", where == "one node")
+      end,
+      LONG
+    )
+  end
+end
+
+t.it("restarted leader-only work waits for the singleton that a rollback removes [slow]", function()
+  t.ok(deploy { work("leader", "a") })
+  t.ok(deploy({ work("leader", "a", { program = "other" }), singleton_on(first, "b", "slow") }, {
+    edition = 2,
+  }))
+  t.ok(c:rollback "app")
+  local restarted = poll(function()
+    return c:programs("job")[2]
+  end, 30000, "the restart")
+  t.ge(restarted.started_ms, list_runs("b")[1].ended_ms or math.huge)
+end, LONG)
 
 t.it("leader-only work becomes a singleton of the same name after its cleanup", function()
   c:program("undo", { run_ms = 1000 })
