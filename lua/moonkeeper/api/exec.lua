@@ -16,6 +16,7 @@ local leases_by_task = require "moonkeeper.api.lease.by_task"
 local lifecycle = require "moonkeeper.api.lifecycle"
 local names = require "moonkeeper.util.names"
 local process = require "moonkeeper.api.exec.process"
+local shared = require "moonkeeper.api.lease.shared"
 local task = require "moonkeeper.api.task"
 
 -- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
@@ -322,6 +323,10 @@ local function start(argv, opts, output)
   -- The lease of the process's owner, or else of the owner's closest ancestor that has one.
   local lease = core.lookup_inherited(leases_by_task, keeper)
   local spec = build_spec(opts, output, lease, keeper)
+  local run = lease and shared.find(keeper)
+  if run then
+    run:add_scope(spec.scopes)
+  end
   local leases, lock_err = apply_holds(spec, argv[1])
   if not leases then
     return nil, lock_err
@@ -353,6 +358,9 @@ local function start(argv, opts, output)
   register(p, owner)
   for _, bound in ipairs(leases) do
     bound:bind_process(p)
+  end
+  if run then
+    run:add_process(p)
   end
   return p
 end

@@ -10,8 +10,9 @@
 -- which is then an inner lease of the enclosing, outer one. A lease has three local time limits:
 --
 --   until_ms        end of its validity, regardless of the outer lease
---   expiry_ms()     the same, but no later than the deadline of the outer lease
---   deadline_ms()   the expiry less the time for cleanup commands; the work is killed then
+--   expiry_ms()     the same, but before the cleanup of the outer lease, unless `outlasts_outer`
+--   deadline_ms()   the expiry less the time for cleanup commands, but no later than the deadline
+--                   of the outer lease; the work is killed then
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -177,18 +178,27 @@ end
 
 -- ---- processes ----------------------------------------------------------------------------------
 
+-- Returns the time from which the rest of the lease is reserved for its cleanup commands.
+---@param self lease.Lease
+local function reserve_start_ms(self)
+  return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms)
+end
+
 -- Returns the time by which all work and cleanup must be finished, taking enclosing leases into
 -- account.
 function Lease:expiry_ms()
-  if self.outer then
-    return math.min(self.until_ms, self.outer:deadline_ms())
+  if self.outer and not self.outlasts_outer then
+    return math.min(self.until_ms, reserve_start_ms(self.outer))
   end
   return self.until_ms
 end
 
 -- Returns the time at which the lease's processes are killed.
 function Lease:deadline_ms()
-  return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms)
+  if self.outer then
+    return math.min(reserve_start_ms(self), self.outer:deadline_ms())
+  end
+  return reserve_start_ms(self)
 end
 
 -- Returns the time at which the supervisor of a cleanup command starts it unasked.

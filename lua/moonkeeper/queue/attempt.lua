@@ -444,6 +444,9 @@ function Attempt:execute()
     self.work = core.spawn_as("run", run_to_ending, self, run_work)
     local lease = self.session.is_exclusive and self.session.lease or nil
     fence.enter_attempt(self.work, self.executor.queue.name, self.run, lease)
+    if lease then
+      own_lease.offer(self)
+    end
     wait_for_work(self)
   end
   self:conclude()

@@ -1,5 +1,4 @@
--- Gives an attempt its own lease, which it needs for a cleanup command. Such a command runs when
--- its lease ends, and the session's lease outlasts the attempt.
+-- Gives an attempt its own lease, which it needs for a cleanup command (api/lease/shared.lua).
 --
 -- The lease is an inner lease of the session's. The attempt's work is already running, so the work
 -- of the lease only stands in for it: it ends when the attempt's work ends, and stops that work if
@@ -7,10 +6,12 @@
 local by_task = require "moonkeeper.api.lease.by_task"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"
+local shared = require "moonkeeper.api.lease.shared"
 local task = require "moonkeeper.api.task"
 
 --- The fields of an attempt that this module maintains.
 ---@class own_lease.Fields
+---@field share shared.Run? Set if the attempt is exclusive.
 ---@field lease lease.Lease? The attempt's own lease.
 ---@field cleaned mk.TaskEvent? Set when its commands have succeeded or have run out of time.
 ---@field lease_request { done: mk.TaskEvent, err: mk.Error? }? The grant that is in progress.
@@ -34,7 +35,7 @@ local function stand_in(attempt, lease)
   end)
   attempt.lease = lease
   attempt.cleaned = cleaned
-  by_task[work] = lease -- The programs that start from now on end before the cleanup.
+  attempt.share:set_lease(lease)
   attempt.lease_request.done:set()
   core.wait_task(work)
 end
@@ -50,12 +51,11 @@ local function hold(attempt, cleanup_ms)
     request.done:set()
   end)
   local session = attempt.session
+  by_task[core.current()] = session.lease -- The grant thus waits through a tolerated stall.
   local lease, err = session:grant_lease(cleanup_ms)
   if lease then
     lease.description = attempt.executor.queue.hooks.describe(attempt.run)
-    -- The cleanup must also end within the session's lease, without shortening the tolerated stall.
-    session.lease:set_ttl(math.max(session.lease.ttl_ms, lease.ttl_ms))
-    by_task[core.current()] = session.lease
+    lease.scope = attempt.share.scope
     err = select(2, lease:run(stand_in, attempt, lease))
   end
   request.err = err
@@ -83,6 +83,14 @@ function own_lease.ensure(attempt, cleanup_ms)
     return attempt.lease
   end
   return nil, request.err or core.error("shutdown", "the app is stopping")
+end
+
+--- Lets the work of an exclusive attempt, which has not run yet, take its own lease.
+---@param attempt queue.Attempt
+function own_lease.offer(attempt)
+  attempt.share = shared.enter(assert(attempt.work), function(cleanup_ms)
+    return own_lease.ensure(attempt, cleanup_ms)
+  end)
 end
 
 return own_lease

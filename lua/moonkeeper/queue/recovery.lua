@@ -1,8 +1,10 @@
 -- Declares the attempts of ended leases lost. A lease ends when it expires, or as soon as its node
--- has proved that it has exited (src/node/requests/script_leases.h).
+-- has proved that it has exited (src/node/requests/script_leases.h). Cleanup commands that outlast
+-- the lease delay the declaration.
 --
 -- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient,
 -- because a lease is granted before its attempts are claimed, and its end is final.
+local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local task = require "moonkeeper.api.task"
@@ -99,7 +101,8 @@ local function check_leases(self)
     local lease = assert(core.request("query", "kv", "lease", { id = id }, { read = "local" }))
     -- The reply for an ended lease has no `id`. The leases of attempts have no owner, so if this
     -- one has, a client has reused the ID of an ended lease.
-    if not lease.id or lease.owner ~= "" then
+    local has_ended = not lease.id or lease.owner ~= ""
+    if has_ended and not cleanup_records.exist_under_shared(id) then
       report_lost_attempts(self, id, holds)
     end
     -- A TTL of 90 s is checked every second. An ended lease has no TTL, and is checked after

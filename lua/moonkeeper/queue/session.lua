@@ -23,7 +23,6 @@ local job = require "moonkeeper.work.job"
 local lease = require "moonkeeper.api.lease"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local submit_event = require "moonkeeper.api.history.submit"
-local own_lease = require "moonkeeper.queue.own_lease"
 local task = require "moonkeeper.api.task"
 
 local REPORT_MS = 1000 -- time to deliver results after a planned stop
@@ -211,22 +210,6 @@ function Session:grant_lease(cleanup_ms)
   })
 end
 
--- Returns the own lease of the attempt to which the current task belongs, or nil and an error.
----@param self queue.Session
-local function find_own_lease(self, cleanup_ms)
-  local by_work = {}
-  for _, attempt in pairs(self.attempts) do
-    if attempt.work then
-      by_work[attempt.work] = attempt
-    end
-  end
-  local attempt = core.lookup_inherited(by_work)
-  if not attempt then
-    return nil, core.error("fenced", "the attempt has ended")
-  end
-  return own_lease.ensure(attempt, cleanup_ms)
-end
-
 -- Serves the attempts under a single lease. If none is granted, the session ends, and the executor
 -- creates another one. The sleep limits the rate of these tries.
 ---@param self queue.Session
@@ -235,9 +218,7 @@ local function run_exclusive(self)
   if not self.lease then
     return task.sleep(RETRY_MS)
   end
-  self.lease.find_own_lease = function(cleanup_ms)
-    return find_own_lease(self, cleanup_ms)
-  end
+  self.lease.shared_cleanup_ms = self.terms.cleanup_ms or 0
   self.lease:run(function()
     core.defer(function()
       conclude_attempts(self)

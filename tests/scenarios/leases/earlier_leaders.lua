@@ -191,3 +191,13 @@ t.it("work that restarts often leaves no record and no lease behind [slow]", fun
   t.ge(#c:programs "demote", 4)
   t.eq({ count_records(c), t.ok(c:query("kv", "leases", {})).ids }, { 0, {} })
 end)
+
+t.it("mk.exec.defer waits through a stall of the disks that the leader survives [slow]", function()
+  local c <close> = start("mk.task.sleep(2000) " .. DEFER .. " note 'deferred'")
+  for id = 1, 3 do
+    c:disk(id, "stall", { ms = 9000 })
+  end
+  c:run_for(15000)
+  t.eq(source_app.list_notes(c), { "deferred" })
+  t.eq(#c:programs "promote", 1)
+end, LONG)

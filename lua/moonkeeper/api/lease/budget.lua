@@ -150,6 +150,11 @@ function budget.survived_outage_ms(settings, cleanup_ms)
   return window_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms)
 end
 
+-- Returns the least time that is left before the cleanup reserve when a renewal is due.
+function budget.spare_ms(settings, cleanup_ms)
+  return usable_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms)
+end
+
 -- Returns true if the work is certain to survive the outage that a change of leader causes.
 local function outlasts_election(settings, cleanup_ms)
   return usable_ms(settings, cleanup_ms) >= window_min_ms(settings)

@@ -13,10 +13,12 @@
 -- *cleanup proof* is a secret that releases the lease. If the node crashes, its *guardian* process
 -- reveals that secret once the commands have succeeded.
 local budget = require "moonkeeper.api.lease.budget"
+local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
 local private_output = require "moonkeeper.util.private_output"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
+local shared = require "moonkeeper.api.lease.shared"
 local task = require "moonkeeper.api.task"
 
 --- A cleanup command. It also has the `argv`, `env`, `cwd`, `user` and `drops_net_admin` of its
@@ -42,9 +44,11 @@ local task = require "moonkeeper.api.task"
 ---@field cleanup_ms integer Sum of their timeouts.
 ---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
 ---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
----@field find_own_lease (fun(cleanup_ms: integer): lease.Lease?, mk.Error?)? Set if the runs of a queue
---- share the lease. Returns the inner lease that takes the commands of the current run.
+---@field shared_cleanup_ms integer? Set if several runs share the lease (api/lease/shared.lua). It is
+--- the time for the cleanup of each run that the TTL includes.
+---@field outlasts_outer boolean? True if a cleanup record lets the commands outlast the outer lease.
 
+local RECORDS_CLUSTER_VERSION = 8 -- the first in which all nodes wait for the records of runs
 local STATUS_UNKNOWN = 1 -- A supervisor whose exit status cannot be read counts as failed.
 
 local cleanup = {}
@@ -311,12 +315,36 @@ function cleanup.wait_until_armed(command)
   end
 end
 
--- Adds a command if the TTL has room for it. Otherwise, returns an error message.
+local function get_timeout_ms(lease, command)
+  return command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
+end
+
+-- Returns an enclosing lease that could not last until its next renewal if `lease` had commands
+-- with cleanup_ms in total, or nil.
+local function find_too_short(lease, cleanup_ms)
+  local reserved_ms = budget.reserve_ms(lease.ttl_ms, cleanup_ms)
+  while lease.outer and not lease.outlasts_outer do
+    lease = lease.outer
+    if not lease.is_nonexclusive and budget.spare_ms(lease, lease.cleanup_ms) <= reserved_ms then
+      return lease
+    end
+    reserved_ms = reserved_ms + budget.reserve_ms(lease.ttl_ms, lease.cleanup_ms)
+  end
+  return nil
+end
+
+-- Adds a command if the TTLs have room for it. Otherwise, returns an error message.
 local function add_if_time_allows(lease, command)
-  command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
-  local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
+  command.timeout_ms = get_timeout_ms(lease, command)
+  local cleanup_ms = lease.cleanup_ms + command.timeout_ms
+  local err = budget.find_error(lease, cleanup_ms)
   if err then
     return err
+  end
+  local outer = find_too_short(lease, cleanup_ms)
+  if outer then
+    local text = "%d ms of cleanup does not fit in %s, which encloses %s. Raise its ttl_ms"
+    return text:format(cleanup_ms, outer.description, lease.description)
   end
   cleanup.add(lease, command)
 end
@@ -342,16 +370,38 @@ end
 
 -- Returns the lease at whose end the command must run. Raises an error on failure.
 local function select_lease(lease, command)
-  if not lease.find_own_lease then
+  if not lease.shared_cleanup_ms then
     return lease
   end
-  command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, 0)
-  local own, err = lease.find_own_lease(command.timeout_ms)
+  local run = shared.find()
+  if not run then
+    error(core.error("fenced", "cannot defer the command: the attempt has ended"))
+  end
+  command.timeout_ms = get_timeout_ms(lease, command)
+  local own, err = run.take_lease(command.timeout_ms)
   if not own then
     core.check()
     error(core.error(err.code, "cannot defer the command: " .. err.message))
   end
   return own
+end
+
+-- A shared lease has no time for the commands that a script defers under it, and its TTL cannot be
+-- raised (see api/lease/defaults.lua). A record therefore lets the inner lease outlast it.
+local function outlast_shared_lease(lease, command)
+  local cleanup_ms = lease.cleanup_ms + get_timeout_ms(lease, command)
+  local inner = lease
+  while inner.outer and not inner.outer.shared_cleanup_ms do
+    inner = inner.outer
+  end
+  if not inner.outer or inner.outlasts_outer or cleanup_ms <= inner.outer.shared_cleanup_ms then
+    return
+  end
+  -- Nodes of release 0.11 ignore the record, so until they are gone, it is only a last resort.
+  if core.cluster_version() >= RECORDS_CLUSTER_VERSION or find_too_short(lease, cleanup_ms) then
+    cleanup_records.add_under_shared(inner)
+    inner.outlasts_outer = true
+  end
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on
@@ -365,6 +415,8 @@ function cleanup.register(lease, command, level)
     )
   end
   lease = select_lease(lease, command)
+  -- The renewals below then prove that the shared lease has not ended before the record existed.
+  outlast_shared_lease(lease, command)
   command.holds = holds.list_enclosing(lease.work)
   bind_to_separate_proofs(command.holds)
   bind_to_cleanup_proof(lease)

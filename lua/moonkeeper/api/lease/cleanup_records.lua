@@ -1,13 +1,15 @@
--- Tells later leaders which cleanup commands of leader-only work may still be running.
+-- Tells other nodes about the cleanup commands that may outlast the lease of their work.
 --
--- Each such command has a *record*, a key that is written before the command is armed. The write is
--- fenced by the work, so the record precedes the first entry of the next leader. The record
--- disappears with its lease:
+-- Each such command has a *record*, a key that is written before the command is armed. In
+-- leader-only work, the write is fenced by the work, so the record precedes the first entry of the
+-- next leader. The record disappears with its lease:
 --
---   * A command of the work itself gets a lease that is never renewed and never expires. Its node
+--   * A command of leader-only work gets a lease that is never renewed and never expires. Its node
 --     revokes the lease when the command has ended. After a crash, the guardian's cleanup proof
 --     does. If neither happens, the next leader waits for `limit_ms`, and then revokes it.
---   * A command of a lock within the work uses the lease of that lock, which outlasts the command.
+--   * A command of a lock within that work uses the lease of the lock, which outlasts the command.
+--   * So does a command under a shared lease (api/lease/shared.lua), with the lease of its run or
+--     lock. The runs are not declared lost while the shared lease has a record.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
@@ -17,6 +19,7 @@ local stored = require "moonkeeper.util.stored"
 
 -- Writing under lock/singleton/ requires the permission to run programs.
 local PREFIX = ("lock/singleton/mk.cleanup/%s/"):format(core.info().app)
+local SHARED_PREFIX = "lock/singleton/mk.cleanup/lease=%d/"
 local FOREVER_MS = 1 << 40 -- about 35 years
 local LOCAL = { read = "local" }
 local WATCH_MS = 1000 -- longest wait for one record, after which the caller can report the wait
@@ -51,14 +54,18 @@ end
 
 -- ---- on the node of the command -----------------------------------------------------------------
 
--- Proposes a command that only `lead` fences. Returns its result, or raises an error.
+-- Proposes a command that at most `lead` fences. Returns its result, or raises an error.
 ---@async
----@param lead mk.Holder
+---@param lead mk.Holder?
 ---@param command string
 ---@param args table
 ---@return table
 local function propose(lead, command, args)
-  local opts = request_timeout.apply { fence = lead.token, fence_key = lead.key }
+  local opts = {
+    fence = lead and lead.token,
+    fence_key = lead and lead.key,
+    timeout_ms = request_timeout.at_least(budget.OUTAGE_MS), -- A leader survives a stalled disk.
+  }
   local result, err = retry_while_busy(core.request, "propose", "kv", command, args, opts)
   if not result then
     error(core.error(err.code, "cannot defer the command: " .. err.message))
@@ -97,6 +104,14 @@ function cleanup_records.add_under_lock(lead, lock_lease)
   create_record(lead, lock_lease.id)
 end
 
+--- Records the commands of a lease whose outer lease is shared. Raises an error on failure.
+---@async
+---@param lease lease.Lease
+function cleanup_records.add_under_shared(lease)
+  local prefix = SHARED_PREFIX:format(lease.outer.id)
+  propose(nil, "create", { prefix = prefix, value = me, lease = lease.id, reserve = true })
+end
+
 --- Removes the records of commands that have ended. Does not wait.
 ---@param proof_hash string
 ---@param lease_ids integer[]
@@ -107,6 +122,18 @@ function cleanup_records.remove(proof_hash, lease_ids)
   end
   -- This also covers a grant whose reply the canceled work has not seen.
   core.notify("propose", "kv", "lease_revoke", { proof = proof_hash }, {})
+end
+
+-- ---- on other nodes -----------------------------------------------------------------------------
+
+--- Returns true if commands that were deferred under a shared lease may still be running. Raises an
+--- error if the records cannot be read.
+---@async
+---@param lease_id integer
+---@return boolean
+function cleanup_records.exist_under_shared(lease_id)
+  local args = { prefix = SHARED_PREFIX:format(lease_id), limit = 1 }
+  return assert(core.request("query", "kv", "list", args, LOCAL)).items[1] ~= nil
 end
 
 -- ---- on the next leader -------------------------------------------------------------------------

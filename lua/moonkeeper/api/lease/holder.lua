@@ -210,7 +210,7 @@ local function start(lease, fn, ...)
   by_task[lease.work] = lease
   fence.enter_lease(lease.work, lease)
   lease.owner = lease.work
-  lease.scope = core.process_scope()
+  lease.scope = lease.scope or core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
   core.set_urgent(lease.work, NOT_URGENT)
   core.set_urgent(lease.releaser, URGENT)
