@@ -370,7 +370,7 @@ def signatures(classes, functions, events):
         "return {",
     ]
     for path, (parameters, declaration) in functions.items():
-        facts = []
+        facts = [] if "..." in parameters else [f"arity = {len(parameters)}"]
         for position, name in enumerate(parameters, 1):
             type_ = declaration.params.get(name, ("",))[0]
             arguments = [value(argument) for argument in re.findall(r"\w+: ([^,)]+)", type_)]

@@ -75,7 +75,7 @@ local function check_args(argv, opts, level)
     )
   end
   for name in pairs(argv) do
-    if option_types[name] then
+    if type(name) == "string" and name ~= "n" then -- table.pack() adds `n`.
       local message = '%s is not part of argv; write mk.exec.run({ "program" }, { %s = ... })'
       error(message:format(name, name), level + 1)
     end

@@ -20,6 +20,7 @@ local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local walk = require "moonkeeper.runtime.lint.walker"
 -- By the path of each API function, a table with any of these fields:
+--   arity            the number of parameters, unless it is variable
 --   event            the position of the argument that names an event
 --   event_fields     the fields of each built-in event
 --   options          the accepted options, by the position of the argument
@@ -113,6 +114,8 @@ local IGNORED_JOIN = "the error that join returns is ignored; check it, use wait
   .. "or assign the result to _ if this is intended"
 local IGNORED_ENDING = "the result of %s is ignored; its function may not have finished, so check the "
   .. "error, or assign the result to _ if this is intended"
+local SURPLUS_OPTIONS = "%s takes no options here; remove them"
+local OPTION_IN_ARGV = '%s is not part of argv; write %s({ "program" }, { %s = ... })'
 local RESERVED_PREFIX = 'the prefix "%s" is reserved for moonkeeper; choose another name'
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
@@ -413,6 +416,19 @@ local function check_arguments(callee, signature, arguments)
   end
 end
 
+-- Warns about options in a place where the function does not look for them.
+local function warn_of_misplaced_options(callee, signature, arguments)
+  local surplus = signature.arity and arguments[signature.arity + 1]
+  if surplus and surplus.keys and surplus.keys[1] then
+    warn(surplus.at, SURPLUS_OPTIONS:format(callee.path))
+  end
+  local takes_argv = STARTS_PROGRAM[callee.path] or callee.path == "mk.exec.defer"
+  local argv = takes_argv and arguments[1] or {}
+  for _, key in ipairs(argv.keys or {}) do
+    warn(key.at, OPTION_IN_ARGV:format(key.name, callee.path, key.name))
+  end
+end
+
 local function warn_if_reserved(callee, arguments)
   local rule = RESERVED[callee.path]
   local name = rule and arguments[rule.position]
@@ -510,6 +526,7 @@ function rules.close_call(callee, arguments, at, scope)
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
   discard_callback_results(callee, arguments)
+  warn_of_misplaced_options(callee, signature, arguments)
   warn_if_reserved(callee, arguments)
   record_usage(callee.path, arguments[1], at)
   return describe_result(calls.add(usage.calls, scope, callee, arguments, at), signature)

@@ -731,3 +731,21 @@ t.it("lint keeps a bounded number of calls in memory", function()
   t.match(lint(script:format(("mk.info() "):rep(2998)), true), "the interval is only 5 ms")
   t.match(lint(script:format(("mk.info() "):rep(3000)), true), "some checks end here")
 end)
+
+check(
+  "lint warns about options in the wrong place",
+  [=[
+> mk.timer.after(10, print, { durable = "x" })
+node: ok, strict: a:1: mk.timer.after takes no options here
+> local _ = mk.queue("q", { slots = 1 })
+node: ok, strict: a:1: mk.queue takes no options here
+> mk.task.spawn(print, { a = 1 }, { b = 2 }) mk.log.info("a", { b = 1 })
+both: ok
+> local _ = mk.exec.run { "true", timeoutms = 5 }
+node: ok, strict: a:1: timeoutms is not part of argv
+> mk.http.route("GET", "/", function() return { body = "a", json = {} } end)
+node: ok, strict: a:1: a route's response has both body and json, so the request fails
+> mk.http.route("GET", "/", function(r) return { body = r.query.a, json = r.query.b } end)
+both: ok
+]=]
+)

@@ -14,6 +14,8 @@ local find_key = operators.find_key
 local UNKNOWN_FIELD = "%s has no field '%s'; its fields are %s"
 local UNDECLARED_SETTING = "the setting '%s' is not declared, so it is always nil; %s"
 local UNKNOWN_RESPONSE_FIELD = "a route's response has no field '%s', so the request fails; %s"
+local BODY_AND_JSON =
+  "a route's response has both body and json, so the request fails; return only one"
 local LIST_AS_RECORD = "this function receives a list of %s, which has no field '%s'; "
   .. "loop over the list with ipairs, or every batch is acknowledged unseen"
 
@@ -245,6 +247,11 @@ end
 
 local RESPONSE_FIELDS = signatures["mk.http.route"].response_fields
 
+-- Returns true for a string or a table in the source. Any other value may be nil.
+local function is_literal(value)
+  return value and (value.string or value.keys)
+end
+
 -- Checks the tables that a handler returns, also through other functions.
 local function check_responses(file, handler)
   if not handler.returns or file.checked_handlers[handler] then
@@ -259,6 +266,9 @@ local function check_responses(file, handler)
           UNKNOWN_RESPONSE_FIELD:format(key.name, suggest(key.name, RESPONSE_FIELDS))
         )
       end
+    end
+    if is_literal(find_key(response, "body")) and is_literal(find_key(response, "json")) then
+      file.warn(response.at, BODY_AND_JSON)
     end
     if response.call then
       check_responses(file, response.call.callee)
