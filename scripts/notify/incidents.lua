@@ -24,7 +24,7 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
--- Both topics have the same handler, but release 0.9 expects a report with an unsent event on this
+-- Both topics have the same handler, but release 0.11 sends a report with an unsent event on this
 -- one.
 local UNSENT_TOPIC = mk.info().app .. ".unsent_incident"
 local RESOLVED <const> = true

@@ -23,6 +23,8 @@ const struct reason reasons[] = {
     {"unknown_machine", ERR_NOT_FOUND, "unknown state machine *",
      "the state machine is not installed"},
     {"unknown_member", ERR_NOT_FOUND, "* is not a member*", "the node is not a member"},
+    {"source_changed", ERR_CONFLICT, "* is already installed with different source; *",
+     "a state machine was edited, but its version was not incremented"},
     {"duplicate_key", ERR_REJECTED, "cannot modify key * twice in one transaction",
      "a transaction modifies a key twice"},
     {"too_many_operations", ERR_REJECTED, "a transaction can have at most * operations",

@@ -2,8 +2,9 @@
  *
  * The replicated outcome of a command consists of a code and a message, and older releases must
  * compute the same outcome. The reason of a reply is therefore not stored or transmitted, but derived
- * from both by the table in reason.c. Any other error gets its reason where it is raised. No other code
- * may depend on the text of a message. */
+ * from both by the table in reason.c. Any other error gets its reason where it is raised. Apart
+ * from the test framework, which classifies the errors of scripts, no other code may depend on the
+ * text of a message. */
 #ifndef MK_WIRE_REASON_H
 #define MK_WIRE_REASON_H
 

@@ -16,13 +16,10 @@
 #include "daemon/addresses.h"
 #include "os/loop.h"
 #include "script/script.h"
+#include "wire/reason.h"
 
 /* The restart delay is long enough to observe how the other nodes react. */
 enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
-
-/* The end of the error that machine/install.c reports for a state machine that differs from the
- * installed one of its version. The nodes' output is searched for it. */
-static const char machine_conflict[] = "source; increment the version";
 
 /* The routine messages of a node that are shown without --log-level. */
 static const char *const milestones[] = {"ready", "stopped", "became leader", NULL};
@@ -47,10 +44,16 @@ struct dev {
 
 /* ---- events of the cluster ------------------------------------------------------------------- */
 
+static bool quotes_machine_conflict(const char *line)
+{
+    const char *reason = reason_of(ERR_CONFLICT, line);
+    return reason != NULL && strcmp(reason, "source_changed") == 0;
+}
+
 static void on_line(void *ctx, unsigned node, const char *text)
 {
     struct dev *d = ctx;
-    if (d->reset_offer == RESET_OFFER_NONE && strstr(text, machine_conflict) != NULL) {
+    if (d->reset_offer == RESET_OFFER_NONE && quotes_machine_conflict(text)) {
         d->reset_offer = RESET_OFFER_DUE;
     }
     if (d->raw) {

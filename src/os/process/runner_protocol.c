@@ -39,8 +39,8 @@ int runner_greeting_decode(struct bytes in)
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-/* The nice value is sent as the first variable of the environment. A runner of release 0.9
- * expects it there, and would reject an additional field. */
+/* The nice value is sent as the first variable of the environment. A runner that has not been
+ * restarted since an upgrade would reject an additional field. */
 static const char nice_prefix[] = "MOONKEEPER_NICE=";
 
 /* Writes one array that consists of `first`, unless it is NULL, and the elements of the list. */
