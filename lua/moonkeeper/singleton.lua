@@ -212,6 +212,11 @@ local function list_declared()
   return work
 end
 
+local function is_kept(title)
+  local self = by_name[succession.parse_title(title, succession.SINGLETON)]
+  return self ~= nil and (not self.is_withdrawn or self.will_restart == true)
+end
+
 -- Returns a warning if a failed stop keeps the singleton from returning to a preferred node.
 local function check_return(self)
   local failure = self.current and self.current.stop_failure
@@ -265,6 +270,7 @@ local function start_views()
   has_started = true
   if core.info().app_version then
     core.handle(succession.LIST_TOPIC .. core.info().app, list_declared)
+    succession.track_kept_work(is_kept)
   end
   rivals.listen(function(name)
     local self = by_name[name]

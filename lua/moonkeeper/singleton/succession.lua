@@ -53,8 +53,8 @@ local BARRIER_MS = 1000
 ---@field companions table<string, true> All work of the version to which it belongs.
 
 ---@class succession.View What the rule needs to know about an app.
----@field own table<string, true> The work in this node's latest declaration. Empty while no node has
---- recorded the version that the app has loaded.
+---@field own table<string, true> The work in this node's latest declaration. Empty while it is
+--- unknown which work the loaded version removes.
 ---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
 ---@field is_own_wanted boolean? True if this node runs the wanted version.
 ---@field leftovers succession.Leftover[]
@@ -73,6 +73,11 @@ local succession = {
 }
 
 local me = core.info().id
+
+-- Returns true if the app has this work, or is stopping it only to create it again.
+local is_kept = function(_title)
+  return false
+end
 
 -- ---- replicated state ---------------------------------------------------------------------------
 
@@ -204,11 +209,11 @@ local function find_own_declaration(records)
 end
 
 ---@return succession.Leftover[]
-local function list_leftovers(records, by_version, own_version)
+local function list_leftovers(records, by_version, own_work)
   local leftovers = {}
   for _, record in ipairs(records) do
     for _, declaration in ipairs(record.declarations) do
-      local title = find_leftover(record.node, declaration, by_version[own_version])
+      local title = find_leftover(record.node, declaration, own_work)
       if title then
         local companions = by_version[declaration.version]
         table.insert(leftovers, { title = title, node = record.node, companions = companions })
@@ -216,6 +221,15 @@ local function list_leftovers(records, by_version, own_version)
     end
   end
   return leftovers
+end
+
+local function keeps_all(work)
+  for title in pairs(work) do
+    if not is_kept(title) then
+      return false
+    end
+  end
+  return true
 end
 
 ---@param loaded_number integer? Number of the version that the app has loaded, or is applying.
@@ -240,13 +254,18 @@ local function read_view(app, loaded_number)
   if not own then
     return view
   end
-  -- The declaration follows the load. Until then, it also lists the work that has kept its name.
   local is_loaded = wanted and wanted.version == loaded_number
   local own_version = is_loaded and wanted.id or own.version
-  if by_version[own_version] then
+  local own_work = by_version[own_version]
+  -- The declaration follows the load, which lasts until the slowest restart is over. If the load
+  -- removes nothing, the former declaration serves meanwhile, so that no other restart is delayed.
+  if not own_work and keeps_all(by_version[own.version]) then
+    own_work = by_version[own.version]
+  end
+  if own_work then
     view.own = own.work
     view.is_own_wanted = wanted ~= nil and wanted.id == own_version
-    view.leftovers = list_leftovers(records, by_version, own_version)
+    view.leftovers = list_leftovers(records, by_version, own_work)
   end
   return view
 end
@@ -282,6 +301,12 @@ function succession.find_any_conflict(app)
 end
 
 -- ---- in the app ---------------------------------------------------------------------------------
+
+--- Sets the function that tells which work the app keeps while it loads or applies settings.
+---@param fn fun(title: string): boolean
+function succession.track_kept_work(fn)
+  is_kept = fn
+end
 
 local next_read -- A task that is going to read the view, but has not begun yet.
 
