@@ -201,3 +201,17 @@ t.it("mk.exec.defer waits through a stall of the disks that the leader survives 
   t.eq(source_app.list_notes(c), { "deferred" })
   t.eq(#c:programs "promote", 1)
 end, LONG)
+
+for _, fault in ipairs { "lose_request", "lose_reply" } do
+  for _, call in ipairs { "lease_grant", "create" } do
+    t.it(("mk.exec.defer repeats %s after %s [slow]"):format(call, fault), function()
+      local c <close>, id = start("mk.task.sleep(2000) " .. DEFER .. " note 'deferred'")
+      c:inject({ fault = fault, call = call }):wait()
+      c:run_for(20000)
+      t.eq(source_app.list_notes(c), { "deferred" })
+      t.ok(c:transfer(id % 3 + 1))
+      check_follows_demotions(c, id, 1)
+      t.eq({ count_records(c), #t.ok(c:query("kv", "leases", {})).ids }, { 1, 1 })
+    end, LONG)
+  end
+end

@@ -66,7 +66,12 @@ local function propose(lead, command, args)
     fence_key = lead and lead.key,
     timeout_ms = request_timeout.at_least(budget.OUTAGE_MS), -- A leader survives a stalled disk.
   }
-  local result, err = retry_while_busy(core.request, "propose", "kv", command, args, opts)
+  local result, err
+  -- The end of the leadership cancels this loop. A duplicate lease or record is harmless, because
+  -- it ends with the same proof or lease.
+  repeat
+    result, err = retry_while_busy(core.request, "propose", "kv", command, args, opts)
+  until result or not lead or err.code ~= "outcome_unknown"
   if not result then
     error(core.error(err.code, "cannot defer the command: " .. err.message))
   end
