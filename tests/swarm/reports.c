@@ -10,6 +10,7 @@
 enum {
     SECOND = 1000000,
     MARGIN_US = 30 * SECOND,
+    FIRST_RESULT_US = 3 * SECOND, /* for the monitors of a node that has just caught up */
     /* The documented reporting times. */
     WORKER_REPORT_US = 10 * SECOND,
     CRON_REPORT_US = 0,
@@ -113,11 +114,11 @@ static bool collect_problems(const struct job_model *m, struct problems *out)
     return has_answer;
 }
 
-/* Some work always fails, so an error counts only if it names this work or disables a node. */
+/* Some work always fails, so an error counts only if it names this work. */
 static void require_error(const struct job_model *m, const struct problems *problems,
                           const char *subject, uint64_t due_us)
 {
-    if (now_us(m) < due_us + MARGIN_US || problems_find_critical(problems) != NULL) {
+    if (now_us(m) < due_us + MARGIN_US) {
         return;
     }
     for (uint32_t i = 0; i < problems->count; i++) {
@@ -159,6 +160,22 @@ static void observe_work(struct reports *r, const struct job_model *m)
     r->is_disturbed |= is_every_node_drained(m);
 }
 
+static void require_errors(const struct reports *r, const struct job_model *m,
+                           const struct problems *problems)
+{
+    for (uint32_t i = 0; i < JOB_WORKERS; i++) {
+        if (find_running(m, JOB_WORKER_NAMES[i]) != NULL) {
+            continue; /* If it fails within a second, the error is due again at once. */
+        }
+        char subject[JOB_TEXT_MAX];
+        snprintf(subject, sizeof subject, "worker/singleton/worker/%s", JOB_WORKER_NAMES[i]);
+        require_error(m, problems, subject, r->worker_up_us[i] + WORKER_REPORT_US);
+    }
+    require_error(m, problems, "cron/" JOB_FLAKY_CRON, r->cron_up_us + CRON_REPORT_US);
+    require_error(m, problems, "tasks/overdue/tasks/" JOB_SHORT_TASK,
+                  r->tasks_up_us + TASKS_REPORT_US);
+}
+
 void reports_poll(struct reports *r, const struct job_model *m)
 {
     observe_work(r, m);
@@ -166,17 +183,12 @@ void reports_poll(struct reports *r, const struct job_model *m)
     if (!collect_problems(m, &problems)) {
         return;
     }
-    for (uint32_t i = 0; i < JOB_WORKERS; i++) {
-        if (find_running(m, JOB_WORKER_NAMES[i]) != NULL) {
-            continue; /* If it fails within a second, the error is due again at once. */
-        }
-        char subject[JOB_TEXT_MAX];
-        snprintf(subject, sizeof subject, "worker/singleton/worker/%s", JOB_WORKER_NAMES[i]);
-        require_error(m, &problems, subject, r->worker_up_us[i] + WORKER_REPORT_US);
+    /* A problem that disables a node stands for all work. */
+    if (problems_find_critical(&problems) != NULL) {
+        r->disabled_us = now_us(m);
+    } else if (now_us(m) >= r->disabled_us + FIRST_RESULT_US) {
+        require_errors(r, m, &problems);
     }
-    require_error(m, &problems, "cron/" JOB_FLAKY_CRON, r->cron_up_us + CRON_REPORT_US);
-    require_error(m, &problems, "tasks/overdue/tasks/" JOB_SHORT_TASK,
-                  r->tasks_up_us + TASKS_REPORT_US);
     if (!r->is_disturbed) {
         forbid_errors(m, &problems);
     }

@@ -19,6 +19,7 @@ struct reports {
     uint64_t worker_up_us[JOB_WORKERS];
     uint64_t cron_up_us;
     uint64_t tasks_up_us;
+    uint64_t disabled_us; /* a node had a critical problem */
 };
 
 /* Returns true for the problems of the work that never succeeds. */
