@@ -228,11 +228,7 @@ static int core_position(lua_State *L)
 /* is_leader() -> true if this node is a ready leader with a valid lease */
 static int core_is_leader(lua_State *L)
 {
-    struct script_host *host = thread_app(L)->host;
-    struct script_view view;
-    inbox_view(&host->inbox, &view);
-    lua_pushboolean(L, view.role == SCRIPT_LEADER && view.leader_ready &&
-                           view.lease_until_us > host_now_us(host));
+    lua_pushboolean(L, host_is_leader(thread_app(L)->host));
     return 1;
 }
 

@@ -284,6 +284,7 @@ struct script_host {
     struct watched_prefixes watched;
     uint64_t event_seq;                /* sequence number of the last delivered event */
     struct event_queue current_events; /* see hooks/states.h */
+    bool has_delayed_promotion;        /* see rule 5 there */
     struct event_queue recent;         /* for hooks that a main chunk registers late */
     LIST_HEAD(, callback_problem) callback_problems;
     /* Receiver of the errors that no task catches; see uncaught_handle(). */
@@ -362,6 +363,15 @@ struct script_host {
 static inline uint64_t host_now_us(const struct script_host *host)
 {
     return clock_now_us(host->options.clock);
+}
+
+/* Returns true if the latest view shows a ready leader with a valid lease. */
+static inline bool host_is_leader(struct script_host *host)
+{
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    return view.role == SCRIPT_LEADER && view.leader_ready &&
+           view.lease_until_us > host_now_us(host);
 }
 
 /* Returns true once a shutdown has begun, and also after it has finished. */

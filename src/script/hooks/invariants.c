@@ -79,10 +79,12 @@ static bool is_group_busy(const struct app *app, enum event_group group)
             return true;
         }
     }
-    return app->group_events[group] != NULL;
+    return app->group_events[group] != NULL ||
+           (group == GROUP_ELECTION && app->host->has_delayed_promotion);
 }
 
-/* An event or a repetition waits for an idle hook only while another hook of its group is busy. */
+/* An event or a repetition waits for an idle hook only while another hook of its group is busy, or
+ * a promotion is delayed. */
 static void check_event_delivery(const struct hook *hook)
 {
     if (event_hook_lag(hook) > 0 && is_idle(hook)) {

@@ -1,5 +1,5 @@
 /* State events, which describe a condition that lasts until a later event supersedes it. An event
- * that has not been superseded is current. Four rules make the hooks of an app converge on the
+ * that has not been superseded is current. Five rules make the hooks of an app converge on the
  * current events:
  *
  * 1. The hooks of one group (event_kinds.h) run one at a time, in the order of their events.
@@ -12,6 +12,8 @@
  *    hooks have fallen behind. Otherwise, its timeout counts from its arrival, so all such calls end
  *    within one timeout of the current event. A demotion is exempt, because it undoes earlier calls.
  *    A shutdown supersedes all promotions, including later ones.
+ * 5. A call for a promotion starts only while host_is_leader() is true, so that the hook can act on
+ *    its event. Until then, it keeps the turn of its group.
  *
  * Each hook keeps its own queue, which its successor inherits in a reload. The order within a group
  * follows from the sequence numbers at the heads of these queues. */
@@ -53,6 +55,8 @@ uint64_t states_timeout_start_us(const struct hook *hook);
 void states_limit_repetition(const struct hook *hook);
 /* Releases the events of the running calls of an app that is being freed. */
 void states_drop_calls(struct app *app);
+/* Wakes the hooks that rule 5 has delayed. Called whenever the leadership may have changed. */
+void states_wake_delayed(struct script_host *host);
 /* Wakes the hook whose turn it is in this hook's group. */
 void states_wake_group(const struct hook *hook);
 

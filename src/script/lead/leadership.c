@@ -3,6 +3,7 @@
 #include "base/min.h"
 #include "script/core/app.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/states.h"
 #include "script/lead/lead.h"
 #include "script/lead/lead_accounting.h"
 #include "script/tasks/app_state.h"
@@ -264,6 +265,7 @@ void lead_update(struct script_host *host)
     if (!l->active && may_work && !host_is_shutting_down(host)) {
         on_leadership_gained(host);
     }
+    states_wake_delayed(host);
     arm_lease_timer(host);
 }
 
