@@ -304,6 +304,7 @@ void node_link_down(struct node *n, raft_id peer)
     if (link == NULL) {
         return;
     }
+    const bool was_up = link->up;
     link->up = false;
     link->max_version = 0; /* The peer may restart with a different version. */
     peer_rpc_link_down(n, peer);
@@ -311,6 +312,9 @@ void node_link_down(struct node *n, raft_id peer)
                                .now_us = node_now(n),
                                .peer_unreachable = {.id = peer}};
     node_turn(n, &event);
+    if (was_up) { /* If the leader stops last, it has no quorum left to record the time. */
+        machine_timers_record_time(n);
+    }
     n->view_stale = true;
     node_request_round(n);
 }

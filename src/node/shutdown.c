@@ -33,6 +33,7 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
         return;
     }
     log_info(n->ports.log, "stopping");
+    machine_timers_record_time(n);
     n->view_stale = true;
     n->shutdown = (struct node_shutdown_state){
         .stage = SHUTDOWN_TRANSFER, .timeout_us = timeout_us, .done = done, .ctx = ctx};

@@ -138,6 +138,25 @@ t.describe("a lease", function()
     t.ge(remaining(c, lease), 18000)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
 
+  for name, stop_order in pairs {
+    ["a single node"] = { 0 },
+    ["the leader first"] = { 0, 1, 2 },
+    ["the leader last"] = { 1, 2, 0 },
+  } do
+    t.it("gains no time from a clean restart of an idle cluster: " .. name, function()
+      local c <close> = t.cluster { n = #stop_order }
+      c:start()
+      local leader = c:wait_leader()
+      local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 20000 })).id
+      c:run_for(12000)
+      for _, offset in ipairs(stop_order) do
+        c:stop((leader.id - 1 + offset) % c.n + 1)
+      end
+      c:start()
+      t.le(remaining(c, lease), 8000)
+    end, { modes = { "sim" }, seeds = 3 })
+  end
+
   t.it("keeps its remaining time when a single-node cluster restarts [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
