@@ -16,6 +16,16 @@ static const char array_mark;
 const char value_contents_key;
 const char value_packed_key;
 
+void value_resolve_stand_in(lua_State *L, int index)
+{
+    const int top = lua_gettop(L);
+    index = lua_absindex(L, index);
+    if (lua_getmetatable(L, index) && lua_rawgetp(L, -1, &value_contents_key) == LUA_TTABLE) {
+        lua_replace(L, index);
+    }
+    lua_settop(L, top);
+}
+
 void value_open(lua_State *L)
 {
     lua_newtable(L);

@@ -31,8 +31,11 @@ enum {
 };
 
 /* If a table's metatable holds another table under this raw key, the other table is encoded in
- * place of the original. */
+ * place of the original, which is called a stand-in. If that metatable also has the string field
+ * `encoding_error`, encoding fails with it. */
 extern const char value_contents_key;
+/* If the value at index is a stand-in, replaces it with its contents. Stack: [-0, +0], 2 slots. */
+void value_resolve_stand_in(lua_State *L, int index);
 
 /* Key that marks a packed (lazily decoded) table. In the registry, this key maps to the metatable
  * for packed tables. In a packed table, it maps to a userdata containing the table's MessagePack

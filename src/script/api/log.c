@@ -2,6 +2,7 @@
 #include <lauxlib.h>
 #include <string.h>
 
+#include "lua/value.h"
 #include "script/api/api.h"
 #include "script/core/app.h"
 #include "script/core/bundled.h"
@@ -121,6 +122,7 @@ static size_t push_fields(lua_State *L, int index, struct builtin_fields *builti
     /* Each field leaves its key, name, value and text on the stack. */
     enum { SLOTS_PER_FIELD = 4, TEMPORARY_SLOTS = 8 };
     luaL_checkstack(L, LOG_FIELDS_MAX * SLOTS_PER_FIELD + TEMPORARY_SLOTS, NULL);
+    value_resolve_stand_in(L, index);
     size_t count = collect_sorted_keys(L, index, keys);
     int first = lua_gettop(L) + 1;
     /* Anchor all keys first, because the __tostring of a value may remove them from the table. */
@@ -196,6 +198,16 @@ static int core_mask_secrets(lua_State *L)
     return 1;
 }
 
+/* measure_maskable(text) -> the size of the part of unfinished output that ends within no secret */
+static int core_measure_maskable(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    size = secrets_measure_complete(thread_app(L)->secrets, bytes_of(text, size));
+    lua_pushinteger(L, (lua_Integer)size);
+    return 1;
+}
+
 /* user_files() -> the text of the app's source files by path, or nothing for a bundled script */
 static int core_user_files(lua_State *L)
 {
@@ -253,6 +265,7 @@ void api_log_add(lua_State *L)
         {"observe_failure", core_observe_failure},
         {"add_secret", core_add_secret},
         {"mask_secrets", core_mask_secrets},
+        {"measure_maskable", core_measure_maskable},
         {"has_secrets", core_has_secrets},
         {"user_files", core_user_files},
         {"mark_error_harmless", core_mark_error_harmless},

@@ -5,11 +5,14 @@
 
 #include "base/alloc.h"
 #include "base/match.h"
+#include "base/min.h"
 
 #define CUT_MARK "..."
 
 /* A shorter text also occurs by chance, so it is not recognized as a part of a secret. */
 enum { PART_BYTES_MIN = 6 };
+/* If a secret is longer, both sides of a cut are recognized as its parts. */
+enum { INCOMPLETE_BYTES_MAX = 4096 };
 
 struct secret {
     struct secret *next;              /* in the list of all secrets */
@@ -246,6 +249,25 @@ void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *o
             buffer_add_u8(out, text.data[at++]);
         }
     }
+}
+
+size_t secrets_measure_complete(const struct secrets *set, struct bytes text)
+{
+    if (set == NULL) {
+        return text.size;
+    }
+    const size_t limit = text.size - min_u64(text.size, INCOMPLETE_BYTES_MAX);
+    /* Each line of a secret is also a secret. A progress bar ends its lines with a carriage return. */
+    for (size_t end = text.size; end > limit; end--) {
+        if (text.data[end - 1] == '\n' || text.data[end - 1] == '\r') {
+            return end;
+        }
+    }
+    size_t at = 0;
+    while (at < limit) {
+        at += max_u64(secrets_match(set, text, at).size_bytes, 1);
+    }
+    return at;
 }
 
 void secrets_append_line(struct bytes text, const struct secrets *secrets, char *out,

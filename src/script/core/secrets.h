@@ -29,6 +29,9 @@ struct secret_match {
 struct secret_match secrets_match(const struct secrets *set, struct bytes text, size_t offset);
 /* Appends the text to out, with "<LABEL>" in place of each secret. */
 void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out);
+/* Returns how much of a text that more output may continue can be masked by itself. The rest is an
+ * unfinished line, or its last 4 KiB, and may be the start of a secret. */
+size_t secrets_measure_complete(const struct secrets *set, struct bytes text);
 
 /* Appends text to the string `out` as a single line, which ends with "..." if it does not fit. Each
  * occurrence of a secret becomes "<secret>", and each control character becomes a space. */

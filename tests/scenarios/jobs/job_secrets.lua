@@ -93,6 +93,40 @@ for _, script in ipairs { "cron", "tasks", "worker" } do
   )
 end
 
+-- The output arrives in chunks of both streams, which end at every position within the secret.
+t.it("the stored output of a task contains no part of a secret", function()
+  local c <close> = t.cluster { n = 1 }
+  local long_line, lines = ("sesame."):rep(30000), ("sesame\n"):rep(30000)
+  c:program("dump", { run_ms = 10, stdout = long_line .. "sesame", stderr = lines })
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  t.ok(deploy(c, "tasks", {}))
+  local reply = t.ok(c:node(1):http("POST", "/queues/tasks?wait_ms=5000", '{"kind": "a"}'))
+  local run = mk.json.decode(reply.body)
+  local output = t.ok(c:node(1):http("GET", "/queues/tasks/" .. run.id .. "/output")).body
+  local rest, count = output:gsub("<file /secret>", "")
+  t.eq({ count, rest:match "[^.\n]+" }, { 60001 })
+  t.eq(run.output:sub(-100), output:sub(-100))
+  t.eq(run.output:find "ses", nil)
+end)
+
+t.it("a long line of a program is not cut within a secret for the log", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("dump", { stdout = ("sesame."):rep(5000) .. "\n" })
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  t.ok(deploy(c, "worker", {}))
+  c:run_for(1000)
+  local logs = t.ok(core.request("node_call", c.number, 1, "app_logs", mk.array { "n1", "worker" }))
+  local count = 0
+  for _, line in ipairs(logs.lines) do
+    count = count + select(2, line.message:gsub("<file /secret>", ""))
+  end
+  t.eq(count, 5000)
+end)
+
 t.it("a script that has not provided for a missing secret never sees its placeholder", function()
   local fakes, references = require "lib.fakes", require "moonkeeper.deploy.references"
   local function resolve()

@@ -61,6 +61,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field starter mk.Task? The task that has started it, unless the process belongs to the app.
 ---@field stop_error mk.Error? Set if the end of some exclusive work has stopped the program of its callback.
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
+---@field unmasked table<string, string>? The end of each stream that read() holds back to mask it.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
 ---@field has_returned_error table<string, true>? The script lines to which Process:wait() has returned
@@ -68,6 +69,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer? Amount of output to keep for Process:tail().
 ---@field recent string? Last tail_bytes of both streams.
+---@field is_tail_cut boolean? True if `recent` lacks earlier output.
 ---@field recent_errors string? Last tail_bytes of stderr.
 ---@field last_errors string Last LAST_ERRORS_BYTES of stderr.
 ---@field unread string Buffer of read_line().
@@ -343,7 +345,9 @@ end
 
 local function update_tails(p, stream, data)
   if p.tail_bytes then
-    p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes)
+    local recent = (p.recent or "") .. data
+    p.is_tail_cut = p.is_tail_cut or #recent > p.tail_bytes
+    p.recent = recent:sub(-p.tail_bytes)
   end
   if stream == "stderr" then
     if p.tail_bytes then
@@ -353,14 +357,31 @@ local function update_tails(p, stream, data)
   end
 end
 
+-- Returns the output that a chunk completes, with the app's secrets masked. The chunk is nil at EOF.
+-- A secret can span chunks, between which the other stream can interfere.
+local function mask(p, stream, data)
+  local text = p.unmasked[stream] .. (data or "")
+  local size = data and core.measure_maskable(text) or #text
+  p.unmasked[stream] = text:sub(size + 1)
+  return size > 0 and core.mask_secrets(text:sub(1, size)) or nil
+end
+
 -- Returns the next chunk of a stream, nil at EOF, or nil and an error.
 local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
-  if not data then
-    return data, err
+  if err then
+    return nil, err
   end
-  p.offset[stream] = p.offset[stream] + #data
-  update_tails(p, stream, data)
+  local is_at_eof = not data
+  p.offset[stream] = p.offset[stream] + #(data or "")
+  if p.unmasked then
+    data = mask(p, stream, data)
+  end
+  if data then
+    update_tails(p, stream, data)
+  elseif not is_at_eof then
+    return read(p, stream, ms)
+  end
   return data
 end
 
@@ -402,8 +423,7 @@ function Process:tail()
   if self.exited.is_set and not is_within_on_output(self) then
     await_last_output(self, core.now_ms())
   end
-  local total_bytes = self.offset.stdout + self.offset.stderr
-  if not self.recent or #self.recent == total_bytes then
+  if not self.is_tail_cut then
     return self.recent
   end
   return "..." .. self.recent:gsub("^[\x80-\xBF]+", "") -- Drops a partial UTF-8 character.
@@ -484,7 +504,8 @@ local function log_text(p, stream, text, is_at_eof)
     local last = newline and newline - 1 or #text
     local is_too_long = last - from >= LINE_MAX
     if is_too_long then
-      last = utf8_boundary(text, from + LINE_MAX - 1)
+      local size = core.measure_maskable(text:sub(from, from + LINE_MAX - 1))
+      last = utf8_boundary(text, from + size - 1)
     elseif not newline and not is_at_eof then
       break
     end
@@ -584,6 +605,10 @@ function process.new(p)
   p.open_calls = 0
   p.captured = {}
   p.unlogged = { stdout = "", stderr = "" }
+  -- A sink stores the output for users who may not read the app's secrets.
+  if p.sink and core.has_secrets() then
+    p.unmasked = { stdout = "", stderr = "" }
+  end
   p.offset = { stdout = 0, stderr = 0 }
   p.last_errors = ""
   p.unread = ""
@@ -672,8 +697,8 @@ local function append_hint(result, hint)
 end
 
 --- Implements mk.exec.run for a started process: captures its output, writes its input, and stops
---- it after timeout_ms. Returns the mk.RunResult. Raises its `stop_error`, or an error in handling
---- the output.
+--- it after timeout_ms. Returns the mk.RunResult and the set of the streams that were cut. Raises
+--- its `stop_error`, or an error in handling the output.
 function process.await_result(p, opts)
   local _ <close> = label_wait(p)
   local result = { timed_out = false, truncated = false }
@@ -695,11 +720,15 @@ function process.await_result(p, opts)
   if p.stop_error or output_error then
     error(p.stop_error or output_error, 0)
   end
+  local cut_streams = {}
   for stream, chunks in pairs(p.captured) do
     p.captured[stream] = nil
     -- A stopping app may have cut it short.
     result[stream] = p.has_ended[stream] and table.concat(chunks)
-    result.truncated = result.truncated or p.offset[stream] > p.max_bytes
+    if p.offset[stream] > p.max_bytes then
+      result.truncated = true
+      cut_streams[stream] = p.has_ended[stream]
+    end
   end
   if opts.tail_bytes then
     result.tail = p:tail()
@@ -713,7 +742,7 @@ function process.await_result(p, opts)
   if hint then
     append_hint(result, hint)
   end
-  return result
+  return result, cut_streams
 end
 
 return process
