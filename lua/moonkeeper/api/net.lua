@@ -184,6 +184,7 @@ end
 ---@field reader net.Reader
 ---@field receiving net.Mutex
 ---@field sending net.Mutex
+---@field sender mk.Task? The task that has sent last on a stream.
 ---@field silence net.Silence
 ---@field is_datagram boolean
 ---@field uses_tls boolean?
@@ -288,7 +289,10 @@ end
 -- socket.
 local function send(connection, data, until_ms)
   local mutex <close> = take_mutex(connection.sending, "sending")
-  mutex.aborts_on_release = not connection.is_datagram
+  if not connection.is_datagram then
+    mutex.aborts_on_release = true
+    connection.sender = core.current()
+  end
   local offset = 0
   repeat
     -- `sent` is a number of bytes, or false if the call must be repeated.
@@ -522,6 +526,26 @@ function Tcp:peer_certificate()
   return { der = der, algorithm = algorithm }
 end
 
+-- Resets a stream whose reply would otherwise reach the next caller. The socket also forgets the
+-- connection, so that no later call reads the bytes in its buffer.
+local function discard_reply(socket, connection)
+  if socket.connection == connection then
+    socket.connection = nil
+  end
+  core.socket_close(connection.id, ABORT)
+end
+
+-- Discards the reply if a receive ends because the task that has sent the request is canceled. That
+-- task may receive through a child, as with mk.task.with_timeout.
+local ReplyWait = {}
+
+function ReplyWait:__close(err)
+  local sender = self.connection.sender
+  if err and sender and core.is_canceled(sender) and core.lookup_inherited { [sender] = true } then
+    discard_reply(self.socket, self.connection)
+  end
+end
+
 -- Calls the named method of the connection's net.Reader, which buffers the stream. Returns the
 -- data, or nil, an error and the bytes that have arrived.
 local function read(socket, method, argument)
@@ -532,13 +556,11 @@ local function read(socket, method, argument)
     return nil, err, ""
   end
   if connection.receiving.activity == "receiving" then
-    -- The caller has probably sent a request, whose reply would reach the next caller. The socket
-    -- also forgets the connection, so that no later call reads the bytes in its buffer.
-    socket.connection = nil
-    core.socket_close(connection.id, ABORT)
+    discard_reply(socket, connection) -- The caller has probably sent a request.
     usage_error "another task is already receiving on this socket, so the connection was reset"
   end
   local mutex <close> = take_mutex(connection.receiving, "receiving")
+  local _ <close> = setmetatable({ socket = socket, connection = connection }, ReplyWait)
   local reader = connection.reader
   local until_ms = core.now_ms() + socket.timeout_ms
   local data, partial

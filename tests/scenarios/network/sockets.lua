@@ -203,6 +203,21 @@ one two three
 )
 
 check(
+  "nobody receives the reply to the request of a canceled task",
+  [=[
+> function ask(receive) s = mk.net.connect "echo:7" s:send "unfinished" return receive(s) end
+> mk.task.with_timeout(50, ask, function(s) return s:receive() end)
+nil {code=timeout message=timed out after 50 ms}
+> s:is_connected(), s:receiveany(100)
+false nil {code=unreachable message=the socket is closed reason=closed} ""
+> mk.task.with_timeout(50, ask, function(s) return mk.task.with_timeout(500, s.receive, s) end)
+nil {code=timeout message=timed out after 50 ms}
+> s:is_connected()
+false
+]=]
+)
+
+check(
   "one task may send while another receives, and closing wakes the receiver",
   [=[
 > s = mk.net.connect "silent:2" waiter = mk.task.spawn(s.receive, s, "*a") mk.task.sleep(1)
