@@ -39,6 +39,8 @@ void scenario_file_close(struct scenario_file *file)
     free(file->cases);
     free(file->path);
     buffer_close(&file->text);
+    free(file->load_error);
+    free(file->load_error_where);
     *file = (struct scenario_file){0};
 }
 

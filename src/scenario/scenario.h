@@ -28,11 +28,13 @@ struct scenario_file {
     struct buffer text;
     struct scenario_case *cases; /* in file order */
     uint32_t count;
+    /* Unless this is NULL, the file could not be loaded, and its only case fails with this text. */
+    char *load_error;
+    char *load_error_where; /* path and line, or "" */
 };
 
-/* Reads a test file and runs its main chunk. The caller must close *out even on failure. Errors:
- * NOT_FOUND, IO, INVALID (load error; errmsg starts with the path and line). */
-enum err scenario_file_load(const char *path, struct scenario_file *out, struct errmsg *errmsg);
+/* Reads a test file and runs its main chunk. The caller must close *out. */
+void scenario_file_load(const char *path, struct scenario_file *out);
 /* Accepts a zeroed object. */
 void scenario_file_close(struct scenario_file *file);
 

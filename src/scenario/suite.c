@@ -42,10 +42,10 @@ void suite_close(struct suite *s)
 
 /* ---- files ----------------------------------------------------------------------------------- */
 
-enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg)
+void suite_add(struct suite *s, const char *path)
 {
     s->files = alloc_resize(s->files, s->files_count + 1, sizeof *s->files);
-    return scenario_file_load(path, &s->files[s->files_count++], errmsg);
+    scenario_file_load(path, &s->files[s->files_count++]);
 }
 
 /* ---- test selection -------------------------------------------------------------------------- */
@@ -88,7 +88,8 @@ static void select_case(struct suite *s, const struct suite_options *o,
                         const struct scenario_file *file, uint32_t number)
 {
     const struct scenario_case *c = &file->cases[number];
-    if (!passes_filters(o, c->name)) {
+    /* A file that cannot be loaded may contain the tests that the filters select. */
+    if (file->load_error == NULL && !passes_filters(o, c->name)) {
         return;
     }
     struct suite_case chosen = {.file = file, .number = number};

@@ -69,8 +69,8 @@ struct suite {
     uint64_t duration_us;
 };
 
-/* Loads a test file. Errors: see scenario_file_load(). */
-enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg);
+/* Loads a test file. */
+void suite_add(struct suite *s, const char *path);
 /* Selects the tests to run. Call after the last suite_add(). */
 void suite_select(struct suite *s, const struct suite_options *options);
 

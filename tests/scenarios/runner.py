@@ -63,21 +63,51 @@ class Runner(unittest.TestCase):
 class Files(Runner):
     """Test files that are missing or fail to load."""
 
+    def assert_load_error(self, where, words, path):
+        """Expects one failed test, whatever the filter, and the same error from --list."""
+        result = moonkeeper("test", path, "--filter", "other", timeout=120)
+        self.assertEqual(result.returncode, 1, result.stderr)
+        self.assertRegex(result.stdout, f"(?s)FAIL  loading the file.*{re.escape(words)}")
+        self.assertIn(where, result.stdout)
+        result = moonkeeper("test", path, "--list", timeout=120)
+        self.assertEqual(result.returncode, 1, result.stderr)
+        self.assertIn(f"{where}: {words}", result.stderr)
+
     def test_syntax_error_reports_its_line(self):
         path = self.file(fixture("syntax_error"))
-        self.assert_usage_error(f"{path}:2: <name> or '...' expected near 'end'", path)
+        self.assert_load_error(f"{path}:2", "<name> or '...' expected near 'end'", path)
 
     def test_error_in_describe_reports_its_line(self):
         path = self.file(fixture("error_in_describe"))
-        self.assert_usage_error(f"{path}:4: attempt to index a nil value", path)
+        self.assert_load_error(f"{path}:4", "attempt to index a nil value", path)
 
     def test_endless_main_chunk_is_killed(self):
         path = self.file(fixture("endless_main_chunk"))
-        self.assert_usage_error(f"{path}: killed: exceeded the CPU time limit", path)
+        self.assert_load_error(path, "killed: exceeded the CPU time limit", path)
 
     def test_missing_file(self):
         path = os.path.join(self.directory, "missing.lua")
-        self.assert_usage_error(f"{path}: No such file or directory", path)
+        self.assert_load_error(path, "No such file or directory", path)
+
+    def test_load_error_is_in_each_report_and_other_files_run(self):
+        self.file('require "moonkeeper.test" require "missing_helper"', "a_test.lua")
+        self.file(fixture("passes"), "b_test.lua")
+        junit = moonkeeper("test", self.directory, "--format", "junit", timeout=120)
+        suites = xml.etree.ElementTree.fromstring(junit.stdout)
+        self.assertEqual([junit.returncode, suites.get("failures")], [1, "1"])
+        self.assertGreater(int(suites.get("tests")), 1)
+        self.assertIn("missing_helper", suites.find(".//failure").get("message"))
+        tap = moonkeeper("test", self.directory, "--format", "tap", timeout=120)
+        self.assertRegex(tap.stdout, r"(?s)not ok 1 .*missing_helper.*\nok 2 ")
+
+    def test_returned_error_fails_a_test_or_a_setup_function(self):
+        returns = 'function() return nil, { code = "conflict", message = "stale" } end'
+        for source in (
+            f't.it("a", {returns})',
+            f't.before_each({returns}) t.it("a", function() end)',
+        ):
+            output = self.run_text(f'local t = require "moonkeeper.test"\n{source}', code=1).stdout
+            self.assertRegex(output, r"test.lua:2: the function has returned the error .*stale")
 
     def test_file_without_tests(self):
         path = self.file("local _ = 1\n")
@@ -85,8 +115,8 @@ class Files(Runner):
 
     def test_unknown_test_option(self):
         path = self.file(fixture("unknown_option"))
-        self.assert_usage_error(
-            f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms", path
+        self.assert_load_error(
+            f"{path}:2", "t.it: unknown option seed; expected modes, seeds or timeout_ms", path
         )
 
 

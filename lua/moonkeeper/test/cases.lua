@@ -1,6 +1,8 @@
 -- Registers test cases while a file loads, and runs the selected case.
 --
 -- The mode of a test is "sim" for simulated nodes, or "real" for processes.
+local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.util.error_text"
 local expect = require "moonkeeper.test.expect"
 
 local MODES = { "sim", "real" }
@@ -161,15 +163,25 @@ function cases.requires(mode)
   end
 end
 
+-- Unlike in the callback of an app, `conflict` and `exists` are failures too.
+local function describe_returned_error(fn, err)
+  return {
+    outcome = "failed",
+    where = core.locate(fn),
+    message = "the function has returned the error " .. error_text(err),
+  }
+end
+
 -- Calls a test or a hook. Returns a report unless it passes.
 local function call(fn)
   local trace
-  local ok, err = xpcall(fn, function(raised)
+  local ok, err, returned_err = xpcall(fn, function(raised)
     trace = debug.traceback("", 2)
     return raised
   end, current_mode)
   if ok then
-    return nil
+    local has_returned_error = not err and returned_err
+    return has_returned_error and describe_returned_error(fn, returned_err) or nil
   end
   if getmetatable(err) == Skip then
     return { outcome = "skipped", message = err.message }

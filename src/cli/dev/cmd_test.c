@@ -217,13 +217,26 @@ static void on_case_done(void *ctx, const struct suite *s, const struct suite_ca
     buffer_close(&text);
 }
 
-static void list_cases(const struct suite *s)
+/* Returns the exit code. */
+static int list_cases(struct cli *cli, const struct suite *s)
 {
+    int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < s->cases_count; i++) {
+        const struct scenario_file *file = s->cases[i].file;
+        if (file->load_error != NULL) {
+            const char *where =
+                file->load_error_where[0] != 0 ? file->load_error_where : file->path;
+            struct errmsg errmsg;
+            err_format(&errmsg, ERR_INVALID, "%s: %s", where, file->load_error);
+            cli_fail(cli, ERR_INVALID, errmsg.text, NULL);
+            exit_code = EXIT_ERROR;
+            continue;
+        }
         const struct scenario_case *c = suite_case_definition(&s->cases[i]);
-        printf("%s:%u: %s (%s%s%s)\n", s->cases[i].file->path, c->line, c->name,
-               c->sim ? "sim" : "", c->sim && c->real ? ", " : "", c->real ? "real" : "");
+        printf("%s:%u: %s (%s%s%s)\n", file->path, c->line, c->name, c->sim ? "sim" : "",
+               c->sim && c->real ? ", " : "", c->real ? "real" : "");
     }
+    return exit_code;
 }
 
 static bool any_failed(const struct suite *s)
@@ -362,16 +375,11 @@ static bool load_path(struct cli *cli, struct suite *s, const char *path)
                                       .function = "list",
                                       .argument = buffer_bytes(&argument),
                                       .result = &result};
-    bool is_loaded = cli_call_lua(cli, call) == EXIT_OK;
+    const bool is_loaded = cli_call_lua(cli, call) == EXIT_OK;
     const struct bytes files = buffer_bytes(&result);
     for (uint32_t i = 0; is_loaded && i < view_count(files); i++) {
         char file[PATH_MAX];
-        struct errmsg errmsg = {""};
-        enum err err = suite_add(s, view_as_text(view_at(files, i), file, sizeof file), &errmsg);
-        if (err != ERR_OK) {
-            cli_fail(cli, err, errmsg.text, NULL);
-            is_loaded = false;
-        }
+        suite_add(s, view_as_text(view_at(files, i), file, sizeof file));
     }
     buffer_close(&argument);
     buffer_close(&result);
@@ -401,8 +409,7 @@ static int load_and_run(struct test *t, struct suite *s, int count, char **paths
         return report_no_tests(t, paths[0]);
     }
     if (t->list) {
-        list_cases(s);
-        return EXIT_OK;
+        return list_cases(t->cli, s);
     }
     jobs_catch_interrupts();
     int exit_code = run_suite(t, s);
@@ -465,8 +472,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
             "DIR is searched recursively, except for hidden directories and lua_modules. A file\n"
             "in it runs if it is named *_test.lua, or if it requires moonkeeper.test, directly or\n"
             "through a helper. Helpers do not run by themselves.\n\n"
-            "Exit code: 0 all passed, 1 failures, 2 load error, usage error or no test for this "
-            "mode.",
+            "Exit code: 0 all passed, 1 a test failed or a file cannot be loaded, 2 usage error or "
+            "no\n"
+            "test for this mode.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .repeatable = (const char *const[]){"filter", "filter-out", NULL},
