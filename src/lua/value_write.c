@@ -247,6 +247,11 @@ static enum err write_table(struct value_writer *w, int table)
     /* A frozen table is an empty stand-in, and its metatable refers to the real contents. */
     if (has_metatable && lua_rawgetp(L, -1, &value_contents_key) == LUA_TTABLE) {
         table = lua_gettop(L);
+        if (lua_getfield(L, -2, "encoding_error") == LUA_TSTRING) {
+            const enum err e = reject(w, lua_tostring(L, -1));
+            lua_settop(L, top);
+            return e;
+        }
     } else if (w->table != NULL) {
         enum err e = w->table(w, table, w->ctx);
         if (e != ERR_OK) {

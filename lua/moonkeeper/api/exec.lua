@@ -10,6 +10,7 @@ local cleanup = require "moonkeeper.api.lease.cleanup"
 local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.api.lease.fence"
+local guarded_result = require "moonkeeper.util.guarded_result"
 local holds = require "moonkeeper.api.lease.holds"
 local leader_tenure = require "moonkeeper.api.lease.leader_tenure"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
@@ -30,6 +31,7 @@ local STOP_MS = 5000
 -- timeout_ms also limits the start of a program. On a busy host, a short limit must not fail that
 -- start.
 local START_MIN_MS = 1000
+local CUT_OUTPUT = "the output exceeds 1 MiB and was cut; raise max_bytes, or use on_output"
 
 -- Options -----------------------------------------------------------------------------------------
 
@@ -315,6 +317,7 @@ end
 -- `output` has the treatment of `stdout` and `stderr`, with the caller's defaults applied, and an
 -- optional `sink`.
 local function start(argv, opts, output)
+  core.begin_request()
   local err = account.find_error(opts.user, argv[1])
   if err then
     return nil, err
@@ -371,7 +374,8 @@ function exec.spawn(argv, opts)
 end
 
 -- Like spawn(), and passes the logged streams to sink(data) in place of on_output. Unlike that
--- function, a sink also receives what the program prints after the task has been canceled.
+-- function, a sink also receives what the program prints after the task has been canceled. The app's
+-- secrets are masked in that data and in the tail.
 function exec.spawn_with_sink(argv, opts, sink)
   opts = opts or {}
   check_args(argv, opts, 2)
@@ -433,6 +437,29 @@ local function check_result(p, result)
   error(("%s failed: %s%s"):format(p.program, failure, detail), 0)
 end
 
+-- Returns the value that the script receives for a result, so that it overlooks neither a failure
+-- nor output that the default limit has cut.
+local function guard_result(program, result, opts, cut_streams)
+  local failure = opts.check ~= false and describe_failure(result) or nil
+  if failure then
+    core.mark_error_harmless(failure, PARTIAL_TEXT)
+    failure = ("%s failed: %s"):format(program, failure)
+  end
+  if opts.max_bytes then
+    return guarded_result.new(result, failure)
+  end
+  -- Scripts quote the error output when they report a failure, which another error would hide.
+  if cut_streams.stderr then
+    result.stderr = ("%s\nmoonkeeper: %s\n"):format(result.stderr, CUT_OUTPUT)
+  end
+  local cut_error
+  if cut_streams.stdout then
+    core.mark_error_harmless(CUT_OUTPUT, PARTIAL_TEXT)
+    cut_error = ("cannot use the result of %s: %s"):format(program, CUT_OUTPUT)
+  end
+  return guarded_result.new(result, failure, cut_error)
+end
+
 -- Runs a program to completion. Returns an mk.RunResult, or nil and an error if the program cannot
 -- be started. Output is captured by default. With `check`, raises every failure, and logs stderr by
 -- default.
@@ -450,15 +477,16 @@ function exec.run(argv, opts)
     core.mark_error_harmless(failure, PARTIAL_TEXT)
     error(core.error(err.code, ("%s failed: %s: %s"):format(argv[1], failure, err.message)))
   elseif not p and err.code == "timeout" then -- The start alone has exceeded timeout_ms.
-    return { timed_out = true, truncated = false, stdout = "", stderr = "" }
+    local result = { timed_out = true, truncated = false, stdout = "", stderr = "" }
+    return guard_result(argv[1], result, opts, {})
   elseif not p then
     return nil, err
   end
-  local result = process.await_result(p, opts)
+  local result, cut_streams = process.await_result(p, opts)
   if opts.check then
     check_result(p, result)
   end
-  return result
+  return guard_result(p.program, result, opts, cut_streams)
 end
 
 -- Cleanup commands --------------------------------------------------------------------------------

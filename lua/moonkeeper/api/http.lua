@@ -1,13 +1,14 @@
 -- mk.http: HTTP client and server routes.
 --
 -- This module validates arguments and converts headers, which are tables for scripts, but lists of
--- alternating names and values for the C code. A response with any status is a success, unless the
+-- alternating names and values for the C code. A response with any status is returned, unless the
 -- request has the option `check`.
 --
 -- Such a list is called `fields`. An argument `level` selects the caller that an error blames, as
 -- in error().
 local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
+local guarded_result = require "moonkeeper.util.guarded_result"
 local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
 local parse_retry_after = require "moonkeeper.api.http.retry_after"
@@ -175,11 +176,12 @@ local function publish_failure(method, url, failure)
   return ("%s to %s failed: %s"):format(method, host, failure)
 end
 
-local function check_status(method, url, status)
-  local is_success = status >= 200 and status <= 299
-  if not is_success then
-    error(publish_failure(method, url, "the server answered with status " .. status), 0)
+-- Returns the error message for a status, or nil if it reports a success.
+local function describe_failure(method, url, status)
+  if status >= 200 and status <= 299 then
+    return nil
   end
+  return publish_failure(method, url, "the server answered with status " .. status)
 end
 
 local function raise_no_response(method, url, err)
@@ -246,16 +248,18 @@ local function request(opts, method)
     return nil, err
   end
   local status, response_fields, response_body = table.unpack(res)
-  if opts.check then
-    check_status(method, url, status)
+  local failure = opts.check ~= false and describe_failure(method, url, status) or nil
+  if failure and opts.check then
+    error(failure, 0)
   end
   local headers = index_headers(response_fields)
-  return {
+  local response = {
     status = status,
     headers = headers,
     body = response_body,
     retry_after_ms = parse_retry_after(headers),
   }
+  return guarded_result.new(response, failure)
 end
 
 -- Returns an mk.HttpResponse for any HTTP status, or nil and an error if there is no response.

@@ -61,6 +61,11 @@ function core.base64.encode_url(...) end
 ---@return any ...
 function core.begin_call(...) end
 
+-- begin_request(): announces a request that has an effect; see script/tasks/dropped_request.h
+-- (src/script/api/task_outcome.c)
+---@return any ...
+function core.begin_request(...) end
+
 -- begin_run(fn): traces the current task as a call of the function, like a hook
 -- (src/script/api/span.c)
 ---@return any ...
@@ -549,6 +554,11 @@ function core.mark_setting_missing(...) end
 ---@return any ...
 function core.mask_secrets(...) end
 
+-- measure_maskable(text) -> the size of the part of unfinished output that ends within no secret
+-- (src/script/api/log.c)
+---@return any ...
+function core.measure_maskable(...) end
+
 -- median_wall_ms() -> Unix time according to the median of the voters' clocks (src/script/api/clock.c)
 ---@return any ...
 function core.median_wall_ms(...) end
@@ -830,6 +840,11 @@ function core.reset_budget(...) end
 ---@return any ...
 function core.reset_tenure_age(...) end
 
+-- resolve_stand_in(value) -> the contents of a stand-in, or any other value unchanged
+-- (src/script/api/task_outcome.c)
+---@return any ...
+function core.resolve_stand_in(...) end
+
 -- restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended
 -- (src/script/api/lead.c)
 ---@return any ...
@@ -1007,6 +1022,11 @@ function core.spawn_work(...) end
 -- tasks/stalls.h (src/script/api/task_limits.c)
 ---@return any ...
 function core.stall_ms(...) end
+
+-- stand_in(contents, metatable) -> an empty table with the metatable; see value_contents_key
+-- (src/script/api/task_outcome.c)
+---@return any ...
+function core.stand_in(...) end
 
 -- standing(task) -> "succeeding" | "canceled" | "failed", for a task that may still be running.
 -- "failed" means that its own code has ended with an error, which can be a cancellation.

@@ -142,7 +142,7 @@ function Writer:add_value(value, depth)
   else
     self.is_open[value] = true
     self:add "{"
-    self:add_fields(value, depth)
+    self:add_fields(core.resolve_stand_in(value), depth)
     self:add "}"
     self.is_open[value] = nil
   end

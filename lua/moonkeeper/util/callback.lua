@@ -165,6 +165,7 @@ end
 ---@class callback.Retrier
 ---@field where string
 ---@field fn function
+---@field wrapper function? Function to call in place of fn.
 ---@field set_due function? If set, the caller reports problems itself, from the time that this receives.
 ---@field failed table<string|false, callback.Failure> Unresolved failures, by key.
 ---@field list callback.Failure[] Failures, oldest first. Resolved ones remain until a pass ends.
@@ -253,7 +254,7 @@ function Retrier:call(key, ...)
   -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such
   -- errors since begin_call().
   core.begin_call(key)
-  local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
+  local ok, err, text, trace = callback.try(callback.call, self.wrapper or self.fn, ...)
   if ok and not core.call_failed() then
     return self:forget(key)
   end
@@ -320,11 +321,18 @@ end
 ---@param set_due fun(due_ms: integer?)? Replaces the default reports, for failures that are not the
 --- script's fault. Receives the time from which the caller should report a problem, or nil for no
 --- problem.
-function callback.retrier(where, fn, set_due)
-  return setmetatable(
-    { where = where, fn = fn, set_due = set_due, failed = {}, list = {}, oldest = 1, cursor = 1 },
-    Retrier
-  )
+---@param wrapper function? Function to call in place of fn.
+function callback.retrier(where, fn, set_due, wrapper)
+  return setmetatable({
+    where = where,
+    fn = fn,
+    wrapper = wrapper,
+    set_due = set_due,
+    failed = {},
+    list = {},
+    oldest = 1,
+    cursor = 1,
+  }, Retrier)
 end
 
 return callback

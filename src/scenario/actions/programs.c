@@ -2,7 +2,8 @@
 #include "scenario/actions/actions.h"
 #include "wire/reader.h"
 
-enum { TEXT_BYTES_MAX = 1 << 20 };
+/* A mock must be able to exceed the default limit of mk.exec.run. */
+enum { TEXT_BYTES_MAX = 4 << 20 };
 
 static void parse_run_ms(struct reader *r, struct target_program *p)
 {

@@ -10,6 +10,7 @@
 #include "script/core/host.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
@@ -90,6 +91,7 @@ static int core_cluster_call(lua_State *L)
 {
     struct buffer params = {0};
     struct errmsg errmsg = {0};
+    dropped_request_check(L);
     task_require_waitable(L);
     enum err err = write_message(L, &params, &errmsg);
     if (err == ERR_OK) {

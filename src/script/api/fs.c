@@ -9,6 +9,7 @@
 #include "script/api/api.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
@@ -79,6 +80,10 @@ static int submit_for(lua_State *L, const char *owner, struct files_request *req
                       uint64_t until_us, lua_KFunction on_reply)
 {
     const struct files_port *port = get_files_port(L);
+    const enum files_operation operation = request->operation;
+    if (operation != FILES_READ && operation != FILES_STAT && operation != FILES_LIST) {
+        dropped_request_check(L);
+    }
     struct task *task = task_require_waitable(L);
     if (request->data.size > FILES_BYTES_MAX) {
         return report_fail(L, ERR_TOO_LARGE,

@@ -12,6 +12,7 @@
 #include "script/http/fields.h"
 #include "script/http/serve.h"
 #include "script/protobuf/spool.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
@@ -112,6 +113,7 @@ static int core_http_request(lua_State *L)
                   lua_pushfstring(L, "body exceeds %d MiB", BODY_MIB_MAX));
     read_limit_arguments(L, &spec);
     const struct http_port *port = get_http_port(L);
+    dropped_request_check(L);
     struct task *task = task_require_waitable(L);
     api_lead_require(L, task);
     if (url_parse(text, &url, &errmsg) != ERR_OK) {

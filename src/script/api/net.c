@@ -13,6 +13,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/request.h"
 #include "script/tasks/socket.h"
 #include "script/tasks/span.h"
@@ -136,6 +137,7 @@ static int core_socket_connect(lua_State *L)
                                .port = (uint16_t)luaL_checkinteger(L, 4),
                                .is_datagram = lua_toboolean(L, 5),
                                .timeout_us = timeout_us};
+    dropped_request_check(L);
     task_require_waitable(L);
     if (task_has(owner, TRAIT_ACTS_AS_APP)) {
         owner = NULL; /* The app owns the socket. */
@@ -268,6 +270,7 @@ static int core_socket_send(lua_State *L)
     size_t size, sent = 0, offset = (size_t)luaL_checkinteger(L, 5);
     const char *data = luaL_checklstring(L, 4, &size);
     luaL_argcheck(L, offset <= size, 5, "out of range");
+    dropped_request_check(L);
     struct task *task = task_require_waitable(L);
     if (s == NULL) {
         return fail_closed(L);

@@ -2,10 +2,12 @@
 #include <lauxlib.h>
 
 #include "base/hash.h"
+#include "lua/value.h"
 #include "script/api/api.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/task_info.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/open_calls.h"
 #include "script/tasks/task.h"
@@ -158,6 +160,34 @@ static int core_check_results(lua_State *L)
     return failure_check_results(L);
 }
 
+/* stand_in(contents, metatable) -> an empty table with the metatable; see value_contents_key */
+static int core_stand_in(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    luaL_checktype(L, 2, LUA_TTABLE);
+    lua_pushvalue(L, 1);
+    lua_rawsetp(L, 2, &value_contents_key);
+    lua_newtable(L);
+    lua_pushvalue(L, 2);
+    lua_setmetatable(L, -2);
+    return 1;
+}
+
+/* resolve_stand_in(value) -> the contents of a stand-in, or any other value unchanged */
+static int core_resolve_stand_in(lua_State *L)
+{
+    lua_settop(L, 1);
+    value_resolve_stand_in(L, 1);
+    return 1;
+}
+
+/* begin_request(): announces a request that has an effect; see script/tasks/dropped_request.h */
+static int core_begin_request(lua_State *L)
+{
+    dropped_request_check(L);
+    return 0;
+}
+
 /* usage_error(message): raises an error that is attributed to the calling line of the script */
 static int core_usage_error(lua_State *L)
 {
@@ -179,6 +209,9 @@ void api_task_outcome_add(lua_State *L)
         {"locate", core_locate},
         {"error", core_error},
         {"check_results", core_check_results},
+        {"stand_in", core_stand_in},
+        {"resolve_stand_in", core_resolve_stand_in},
+        {"begin_request", core_begin_request},
         {"usage_error", core_usage_error},
         {NULL, NULL},
     };

@@ -31,6 +31,7 @@
 #include "script/script.h"
 #include "script/tasks/cleanup_problems.h"
 #include "script/tasks/deadlines.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/heap_claims.h"
 #include "script/tasks/memory_pressure.h"
 #include "script/tasks/overuse.h"
@@ -153,6 +154,7 @@ struct app {
     struct memory memory;
     struct memory_pressure pressure;
     struct overuse overuse;
+    struct dropped_request dropped_request;
     struct heap_users heap_users;
     size_t console_limit_bytes; /* memory limit while a task of the console runs */
 

@@ -9,6 +9,7 @@
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/health.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/dropped_request.h"
 #include "script/tasks/open_calls.h"
 #include "wire/map.h"
 #include "wire/writer.h"
@@ -253,10 +254,11 @@ static void app_check_health(const struct app *app, struct problems *out)
 static void publish_problems(struct script_host *host)
 {
     struct problems problems = {0};
-    bool has_open_calls = false;
+    bool has_open_calls = false, has_dropped_request = false;
     struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         app_check_health(app, &problems);
+        has_dropped_request |= dropped_request_check_health(app, &problems);
         has_open_calls |= !TAILQ_EMPTY(&app->open_calls);
     }
     if (host->manager != NULL) {
@@ -265,7 +267,7 @@ static void publish_problems(struct script_host *host)
     cleanup_problems_check_health(host, &problems);
     /* Some problems begin or end when time passes, without an event that would wake the host. */
     const bool can_hooks_change = hooks_check_health(host, &problems);
-    const bool can_change = can_hooks_change || has_open_calls ||
+    const bool can_change = can_hooks_change || has_open_calls || has_dropped_request ||
                             problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;

@@ -7,6 +7,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/task_info.h"
+#include "script/hooks/hook.h"
 #include "script/tasks/failure.h"
 
 /* The stack of a task after its function has finished. The message handler is followed by the
@@ -417,16 +418,26 @@ static bool are_results_an_error(lua_State *L)
            lua_toboolean(L, SECOND_RESULT_INDEX);
 }
 
+static bool is_commit_call(const struct task *task)
+{
+    const struct hook *hook = task->owner;
+    return task_has(task, TRAIT_HOOK_CALL) && hook->kind == HOOK_COMMIT;
+}
+
 /* Continues ending_run_task() after the task's function ends with `status`. */
 static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 {
+    struct task *task = thread_app(L)->host->current;
     const bool has_returned = status == LUA_OK || status == LUA_YIELD;
-    if (has_returned && task_has(thread_app(L)->host->current, TRAIT_RAISES_RESULT)) {
+    if (has_returned && task_has(task, TRAIT_RAISES_RESULT)) {
         failure_convert_retry(L, RESULT_INDEX);
+    }
+    if (has_returned && is_commit_call(task)) {
+        failure_convert_unexamined(L, RESULT_INDEX);
     }
     if (has_returned && are_results_an_error(L)) {
         luaL_checkstack(L, 4, "results");
-        status = handle_returned_error(L, thread_app(L)->host->current);
+        status = handle_returned_error(L, task);
     }
     return on_step_done(L, status, ctx);
 }

@@ -66,6 +66,17 @@ void failure_convert_retry(lua_State *L, int first)
     }
 }
 
+void failure_convert_unexamined(lua_State *L, int first)
+{
+    luaL_checkstack(L, 2, "results");
+    if (lua_gettop(L) >= first && luaL_getmetafield(L, first, "unexamined_failure") != LUA_TNIL) {
+        lua_replace(L, first);
+        lua_settop(L, first);
+        lua_pushnil(L);
+        lua_insert(L, first);
+    }
+}
+
 int failure_check_results(lua_State *L)
 {
     failure_convert_retry(L, 1);

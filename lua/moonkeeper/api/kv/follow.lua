@@ -6,6 +6,7 @@
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
+local guarded_result = require "moonkeeper.util.guarded_result"
 local names = require "moonkeeper.util.names"
 local open_watch = require "moonkeeper.api.watch"
 
@@ -62,6 +63,31 @@ function DeferCheck:__close()
   end
 end
 
+-- Returns a function that returns the value, or a copy of it in later calls. A failed call of the
+-- script's function may have changed the table that it received.
+local function new_value_source(value)
+  local encoded
+  return function()
+    if encoded then
+      return (core.msgpack.decode(encoded))
+    end
+    encoded = type(value) == "table" and core.msgpack.encode(value)
+    return value
+  end
+end
+
+-- Calls the script's function for a key, or with a nil name for the end of a listing.
+local function call_script(fn, name, get_value, version)
+  local result, err
+  if name then
+    result, err = fn(name, get_value(), version)
+  else
+    result, err = fn(nil)
+  end
+  guarded_result.check(result)
+  return result, err
+end
+
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 ---@param retrier callback.Retrier
 ---@param detector feedback.Detector Reports a function that keeps triggering itself with its writes.
@@ -77,7 +103,7 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
     end
     versions[name] = version
     -- The name is both the retrier's key and fn's first argument.
-    retrier:call(name, name, value, version)
+    retrier:call(name, name, new_value_source(value), version)
     defer_check:after_call()
   end
   while true do
@@ -125,7 +151,9 @@ return function(prefix, fn, opts)
   end
   names.refuse_options(opts, "follow(prefix, fn)", "remove them, or use mk.kv.watch", 2)
   local versions = {}
-  local retrier <close> = callback.retrier("watch of " .. prefix, fn)
+  local retrier <close> = callback.retrier("watch of " .. prefix, fn, nil, function(...)
+    return call_script(fn, ...)
+  end)
   local detector <close> = feedback.new(fn)
   local defer_check <close> = new_defer_check(fn)
   while true do

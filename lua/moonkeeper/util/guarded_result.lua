@@ -1,0 +1,101 @@
+-- Keeps a script from overlooking that a response or the result of a program is incomplete, or
+-- reports a failure.
+--
+-- The script receives a *stand-in*: an empty table whose metatable observes each read. When nothing
+-- is left to overlook, the stand-in receives the fields and becomes a plain table. Until then,
+-- `pairs`, `next`, logging and encoding use the fields without counting as a read.
+local core = require "moonkeeper.core"
+
+local OUTCOME_FIELDS = { status = true, code = true, signal = true, timed_out = true }
+local UNEXAMINED = "%s. The result was returned without being examined; pass check = false if a "
+  .. "failure should count as success"
+
+local guarded_result = {}
+
+--- The metatable of a stand-in. The runtime reads the first two fields.
+---@class guarded_result.Guard
+---@field unexamined_failure string? Error for a callback that returns the result.
+---@field encoding_error string? Error for any use of the output, which has been cut.
+---@field fields table
+---@field cut_stdout string? Withheld from `fields` while there is an `encoding_error`.
+
+---@param stand_in table
+---@param name any
+---@return any
+local function read_field(stand_in, name)
+  local guard = getmetatable(stand_in) ---@type guarded_result.Guard
+  local fields = guard.fields
+  if OUTCOME_FIELDS[name] then
+    guard.unexamined_failure = nil
+  elseif name == "truncated" and guard.encoding_error then
+    guard.encoding_error = nil
+    fields.stdout = guard.cut_stdout
+  elseif name == "stdout" and guard.encoding_error then
+    error(guard.encoding_error, 2)
+  end
+  if not guard.unexamined_failure and not guard.encoding_error then
+    setmetatable(stand_in, nil)
+    for key, value in pairs(fields) do
+      stand_in[key] = value
+    end
+  end
+  return fields[name]
+end
+
+---@param stand_in table
+---@param name any
+---@param value any
+local function write_field(stand_in, name, value)
+  local guard = getmetatable(stand_in) ---@type guarded_result.Guard
+  if name == "stdout" then -- The script has replaced or dropped the cut output.
+    guard.encoding_error = nil
+  end
+  guard.fields[name] = value
+end
+
+---@param stand_in table
+---@return function, table, nil
+local function iterate(stand_in)
+  local guard = getmetatable(stand_in) ---@type guarded_result.Guard
+  if guard.encoding_error then
+    error(guard.encoding_error, 2)
+  end
+  return pairs(guard.fields)
+end
+
+--- Returns the value that the script receives for a result. If neither text is given, that is the
+--- result itself.
+---@param result table
+---@param failure string? How the request or the program has failed. See check().
+---@param cut_error string? Error for a use of `stdout` before `truncated` has been read.
+---@return table
+function guarded_result.new(result, failure, cut_error)
+  if not failure and not cut_error then
+    return result
+  end
+  local guard = {
+    unexamined_failure = failure and UNEXAMINED:format(failure),
+    encoding_error = cut_error,
+    fields = result,
+    __index = read_field,
+    __newindex = write_field,
+    __pairs = iterate,
+  }
+  if cut_error then
+    guard.cut_stdout = result.stdout
+    result.stdout = nil
+  end
+  return core.stand_in(result, guard)
+end
+
+--- Raises the failure of a result whose outcome the script has not read. Accepts any value.
+---@param value any
+function guarded_result.check(value)
+  local guard = getmetatable(value)
+  local failure = type(guard) == "table" and rawget(guard, "unexamined_failure")
+  if failure then
+    error(failure, 0)
+  end
+end
+
+return guarded_result
