@@ -32,6 +32,7 @@ function raft.propose(machine, cmd, args, opts)
     error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
+  core.begin_request()
   opts = request_timeout.apply(opts)
   -- feedback.propose() is core.request(), but also detects a handler that triggers itself with its
   -- writes.
@@ -46,9 +47,6 @@ function raft.propose(machine, cmd, args, opts)
   end
   -- A subscription needs the cause of a conflict that its handler returns.
   if not err then
-    if machine == "kv" then
-      conflicts.note_success(args, result)
-    end
     return result
   end
   if machine == "kv" then

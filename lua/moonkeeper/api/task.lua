@@ -221,7 +221,9 @@ function task.map(list, limit, fn)
   local results = {}
   local errors = {}
   local count = #list
-  local _ <close> = conflicts.watch_map(list)
+  if conflicts.is_serial() then
+    limit = 1
+  end
   run_block("map", run_calls, list, count, limit, fn, results, errors)
   if next(errors) then
     local err = select_error(errors, count)

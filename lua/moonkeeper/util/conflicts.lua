@@ -18,13 +18,12 @@ local conflicts = {}
 ---@class conflicts.Batch One call of a subscription's handler.
 ---@field versions table<integer, true> The versions of its changes.
 ---@field changes table<string, true> The same with their keys; see name_version().
----@field written table<string, true> The keys that the call has set or deleted.
+---@field is_serial boolean? True if its maps make one call at a time.
 ---@field first_conflicts table<string, conflicts.Batch> The call in which each version of a key has
 --- first caused a conflict. All calls for the batch share this table.
 
 -- by error, what its write has required of the key
 local required_versions = setmetatable({}, WEAK_KEYS)
-local mapped_lists = setmetatable({}, WEAK_KEYS) -- by error, the list of the map that it has ended
 local batches = setmetatable({}, WEAK_KEYS) ---@type table<mk.Task, conflicts.Batch>
 
 local function name_version(key, version)
@@ -87,70 +86,28 @@ function conflicts.note(args, err)
   end
 end
 
--- Adds the keys that a successful write or transaction has set or deleted to a set.
-local function add_written(written, write, result)
-  if type(write) ~= "table" then
-    return -- Another task may have reused the list of operations.
-  end
-  if result.results then
-    local ops = get_list(result.succeeded and write.ops or write.otherwise)
-    for i, op_result in ipairs(result.results) do
-      add_written(written, ops[i], op_result)
-    end
-  elseif write.key and write.op ~= "get" then
-    written[write.key] = true
-  end
-end
-
---- Takes the result of a successful command of the key-value store.
-function conflicts.note_success(args, result)
-  local batch = next(batches) and core.lookup_inherited(batches)
-  if batch and type(result) == "table" then
-    add_written(batch.written, args, result)
-  end
-end
-
---- Returns false if a lost update concerns a key that the current call has not written itself.
-function conflicts.may_be_self_inflicted(err)
-  if not required_versions[err] or not err.key then
-    return true -- The conflict comes from another state machine, or from a range.
-  end
-  local batch = core.lookup_inherited(batches)
-  return batch ~= nil and batch.written[err.key] == true
-end
-
 --- Declares that no repetition can cure a command's conflict, which is therefore no lost update.
 function conflicts.note_final(err)
   required_versions[err] = { 0 } -- as for the creation of a key that exists
 end
 
-local Map = {}
-
-function Map:__close(err)
-  if type(err) == "table" then
-    mapped_lists[err] = self.list
-  end
-end
-
---- Returns a value that mk.task.map closes, so that has_ended_map() learns of a raised error.
-function conflicts.watch_map(list)
-  return setmetatable({ list = list }, Map)
-end
-
---- Returns true if a call of mk.task.map over this list has raised the error.
-function conflicts.has_ended_map(err, list)
-  return mapped_lists[err] == list
-end
-
 --- Declares that the current task and its descendants handle these items of a backlog.
 ---@param first_conflicts table Empty for the first call, and the same table when the call is repeated.
-function conflicts.begin_batch(items, first_conflicts)
-  local batch = { versions = {}, changes = {}, written = {}, first_conflicts = first_conflicts }
+---@param is_serial boolean?
+function conflicts.begin_batch(items, first_conflicts, is_serial)
+  local batch =
+    { versions = {}, changes = {}, first_conflicts = first_conflicts, is_serial = is_serial }
   for _, item in ipairs(items) do
     batch.versions[item.index] = true
     batch.changes[name_version(item.key, item.index)] = true
   end
   batches[core.current()] = batch
+end
+
+--- Returns true if the current task belongs to a call that is repeated after a lost update.
+function conflicts.is_serial()
+  local batch = next(batches) and core.lookup_inherited(batches)
+  return batch and batch.is_serial
 end
 
 -- Returns true if a version that a write has required of `key` comes from a change in the batch.

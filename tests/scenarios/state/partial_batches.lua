@@ -264,18 +264,47 @@ end
 -- One call of the first map succeeds, and is repeated like any other.
 t.it("calls of a map that defeat each other are repeated one at a time [slow]", function()
   t.eq(count_changes("mk.task.map(batch, 2, add_one)", write), { 3, "2 1 1" })
-  t.eq(count_changes("mk.task.map(batch, 2, add_one)", write_together), { 3, "2 1 1" })
+  t.eq(count_changes("mk.task.map(batch, 2, add_one)", write_together), { 3, "2 2" })
+  t.eq(count_changes("mk.task.map({ 1, 2 }, 2, add_one)", write_together), { 3, "2 2" })
   t.eq(count_changes("mk.task.map({ table.unpack(batch) }, 2, add_one)", write), { 3, "2 1 1" })
 end)
 
-t.it("a lost update divides the batch even if the handler raises it [slow]", function()
+t.it("a lost update serializes the batch even if the handler raises it [slow]", function()
   for _, handler in ipairs {
     "assert(mk.task.map(batch, 2, add_one))",
     "mk.task.map(batch, 2, function() assert(add_one()) end)",
   } do
     t.eq(count_changes(handler, write), { 3, "2 1 1" })
-    t.eq(count_changes(handler, write_together), { 3, "2 1 1" })
+    t.eq(count_changes(handler, write_together), { 3, "2 2" })
   end
+end)
+
+t.it("a handler that skips the indexes it has seen misses no change after a lost update", function()
+  local c <close> = app.start [[
+    local function add(change)
+      local seen, _, record = assert(mk.kv.get "seen")
+      seen[change.key] = true
+      return mk.kv.set("seen", seen, { if_version = record.version })
+    end
+    local done = 0
+    mk.kv.subscribe("s", "in/", function(batch)
+      if batch[#batch].index <= done then return end
+      local start_ms = mk.time.now_ms()
+      mk.task.map({ 100, 100 }, 2, mk.task.sleep)
+      note(mk.time.now_ms() - start_ms < 200 and "concurrent" or "serial")
+      local ok, err = mk.task.map(batch, 4, add)
+      if not ok then return nil, err end
+      done = batch[#batch].index
+    end)]]
+  t.ok(c:propose("kv", "set", { key = "seen", value = { none = true } }))
+  write_together(c, 1, 2, 3)
+  c:run_for(1000)
+  write(c, 4)
+  c:run_for(1000)
+  local all = { none = true, ["in/1"] = true, ["in/2"] = true, ["in/3"] = true, ["in/4"] = true }
+  t.eq(t.ok(c:query("kv", "get", { key = "seen" })).value, all)
+  t.eq(list_handled(c), "concurrent serial concurrent")
+  t.eq(c:events { name = "error" }, {})
 end)
 
 t.it("a lost update does not divide a transaction that was handled as a whole [slow]", function()
@@ -312,7 +341,7 @@ t.it("a map keeps its whole transaction if another writer causes the conflict [s
   end
 end)
 
-t.it("a change of a split transaction is repeated after its own lost update [slow]", function()
+t.it("a serialized transaction is repeated after each further lost update [slow]", function()
   local c <close> = app.start [[
     local losses = 3
     mk.kv.subscribe("s", "in/", function(batch)
@@ -327,7 +356,7 @@ t.it("a change of a split transaction is repeated after its own lost update [slo
     end)]]
   write_together(c, 1, 2)
   c:run_for(1000)
-  t.eq(list_handled(c), "1 2 1 1 1 2")
+  t.eq(list_handled(c), "1 2 1 2 1 2 1 2")
 end)
 
 t.it("the cancellation of a finished task counts as handled [slow]", function()

@@ -10,14 +10,17 @@
 -- one transaction at a time, and a transaction with the same result is delivered one change at a
 -- time.
 --
--- A batch is also split after a lost update, because its own writes may defeat each other in every
--- attempt. A lost update of a part that cannot be split is a failure.
+-- After a lost update, the handler's own writes may defeat each other in every attempt. The batch
+-- is therefore *serialized*: it is delivered again one transaction at a time, and mk.task.map makes
+-- one call at a time. Transactions stay whole, because a handler may recognize them by their index.
+-- A further lost update is a failure.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local feedback = require "moonkeeper.util.feedback"
+local guarded_result = require "moonkeeper.util.guarded_result"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
 local Retry = require "moonkeeper.util.retry_request"
@@ -53,7 +56,9 @@ local PERMANENT = {
 local PARTIAL_TEXT <const> = true -- Only this part of an error is known to contain no secret.
 local LOST_UPDATE = "the handler has returned a conflict, so it is called again. If the write may have "
   .. "happened already, use mk.kv.txn with otherwise = {}"
-local SPLIT = {} -- the result of a call whose batch must be delivered again in smaller parts
+-- The results of a call whose batch must be delivered again.
+local SPLIT = {}
+local SERIALIZE = {}
 
 local subscription = {}
 
@@ -141,7 +146,8 @@ end
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
 ---@field next_change integer? Position in the current transaction, if each of its changes is a call.
----@field must_split boolean? True if the last call has raised a lost update, and can be divided.
+---@field is_serial boolean? True if the batches up to `split_until` are serialized.
+---@field has_raised_lost_update boolean? True if the last call has ended that way.
 ---@field first_conflicts table? State of util/conflicts.lua for the current batch.
 local Consumer = {}
 Consumer.__index = Consumer
@@ -199,32 +205,16 @@ local function is_one_transaction(items)
   return items[1].index == items[#items].index
 end
 
--- Returns true if the items can be delivered in smaller parts after a lost update. A handler may
--- rely on whole transactions, so one is divided only if the calls of a map over all changes defeat
--- each other. A repetition cures the conflict with another writer.
-local function can_split(items, err, is_from_map)
-  if not is_one_transaction(items) then
-    return true
-  end
-  return #items > 1 and is_from_map and conflicts.may_be_self_inflicted(err)
-end
-
--- Notes in `consumer.must_split` whether the handler has raised a lost update that calls for a
--- split.
--- Unlike pcall, closing this leaves the error and its traceback to the task.
+-- Notes whether the handler has raised a lost update. Unlike pcall, closing this leaves the error and
+-- its traceback to the task.
 local RaisedConflict = {}
 
 function RaisedConflict:__close(err)
-  if conflicts.is_lost_update(err) then
-    local is_from_map = core.map_errors()[self.changes] == err
-      or conflicts.has_ended_map(err, self.changes)
-    self.consumer.must_split = can_split(self.items, err, is_from_map)
-  end
+  self.consumer.has_raised_lost_update = conflicts.is_lost_update(err)
 end
 
 -- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for
--- a retry, SPLIT if it must receive them in smaller parts, or any other value if it has handled
--- them. Raises the handler's error.
+-- a retry, SPLIT or SERIALIZE, or any other value if it has handled them. Raises the handler's error.
 function Consumer:call_handler(items, is_partial)
   if not items[1] then
     return nil
@@ -239,10 +229,10 @@ function Consumer:call_handler(items, is_partial)
       self.detector:receive(item.key, item.index)
     end
   end
-  conflicts.begin_batch(items, self.first_conflicts)
-  local call = { consumer = self, items = items, changes = changes }
-  local _ <close> = setmetatable(call, RaisedConflict)
+  conflicts.begin_batch(items, self.first_conflicts, self.is_serial)
+  local _ <close> = setmetatable({ consumer = self }, RaisedConflict)
   local result, err = self.handler(changes, self.lead)
+  guarded_result.check(result)
   if getmetatable(result) == Retry then
     return result
   elseif getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
@@ -252,37 +242,30 @@ function Consumer:call_handler(items, is_partial)
   if result or not err then
     return result
   end
-  local is_from_map = core.map_errors()[changes] == err -- mk.task.map over the whole batch
   if not conflicts.is_lost_update(err) then
     -- The error of a repeated write may have ended a loop early. A map continues after an error.
-    local has_handled_all = #items == 1 or is_from_map
+    local has_handled_all = #items == 1 or core.map_errors()[changes] == err
     if has_handled_all then
       return result
     end
     return SPLIT
   end
-  if can_split(items, err, is_from_map) then
-    return SPLIT
+  if not self.is_serial then
+    return SERIALIZE
   end
   core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
   error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
-end
-
--- The backlog never divides a transaction, so a limit of 1 yields one transaction.
-function Consumer:find_batch_limit()
-  local is_split = self.split_until and self.acknowledged < self.split_until
-  return is_split and 1 or self.settings.batch
 end
 
 -- Calls the handler in a separate task. Returns true and the result of call_handler(), or false,
 -- the error and its public text. `is_partial` is true for a single change after which its
 -- transaction continues.
 function Consumer:supervise_call(items, is_partial)
-  self.must_split = false
+  self.has_raised_lost_update = false
   local where = "subscription " .. self.name
   local ok, result, text = supervise(where, self.call_handler, self, items, is_partial)
-  if self.must_split then
-    return true, SPLIT
+  if self.has_raised_lost_update and not self.is_serial then
+    return true, SERIALIZE
   end
   return ok, result, text
 end
@@ -303,7 +286,7 @@ function Consumer:attempt_batch(items)
   while items[self.next_change] do
     local is_partial = self.next_change < #items
     local ok, result, text = self:supervise_call({ items[self.next_change] }, is_partial)
-    if not ok or getmetatable(result) == Retry then
+    if not ok or result == SERIALIZE or getmetatable(result) == Retry then
       return ok, result, text
     end
     self.next_change = self.next_change + 1
@@ -315,12 +298,14 @@ end
 -- nil and an error. Each attempt reads the batch again to detect whether the subscription has been
 -- deleted.
 function Consumer:deliver_batch()
-  local limit = self:find_batch_limit()
+  local is_split = self.acknowledged < self.split_until
+  self.is_serial = self.is_serial and is_split
+  -- The backlog never divides a transaction, so a limit of 1 yields one transaction.
+  local limit = is_split and 1 or self.settings.batch
   local failures = 0
   local failing_since_ms
   local has_raised = false
   self.next_change = nil
-  self.first_conflicts = {}
   while true do
     local batch, err = self:read_batch(limit)
     if not batch then
@@ -328,8 +313,9 @@ function Consumer:deliver_batch()
     end
     local first_change = self.next_change or 1
     local ok, result, text = self:attempt_batch(batch.items)
-    if ok and result == SPLIT then
-      self.split_until = batch.sequence
+    if ok and (result == SPLIT or result == SERIALIZE) then
+      self.is_serial = self.is_serial or result == SERIALIZE
+      self.split_until = math.max(self.split_until, batch.sequence)
       return self:deliver_batch()
     end
     if ok and getmetatable(result) ~= Retry then
@@ -372,10 +358,11 @@ function Consumer:consume()
     return err
   end
   self.id = reply.id
-  self.split_until = nil
+  self.split_until = 0
   self.acknowledged = reply.acknowledged
   repeat
     self:clear_report()
+    self.first_conflicts = {}
     local batch
     batch, err = self:deliver_batch()
     callback.clear()
