@@ -36,6 +36,7 @@ local defaults = is_strict and require "moonkeeper.runtime.lint.defaults"
 local leadership = is_strict and require "moonkeeper.runtime.lint.leadership"
 local operators = is_strict and require "moonkeeper.runtime.lint.operators"
 local records = is_strict and require "moonkeeper.runtime.lint.records"
+local unreachable = is_strict and require "moonkeeper.runtime.lint.unreachable"
 
 -- Options that are accepted at run time although they are not part of the documented API.
 local READ_OPTIONS = { index = true, changed_from = true }
@@ -54,8 +55,10 @@ local CHECK_OPTIONS_POSITION =
   { ["mk.exec.run"] = 2, ["mk.http.get"] = 2, ["mk.http.post"] = 2, ["mk.http.request"] = 1 }
 -- The fields of their results that are present even after a failure.
 local OUTPUT_FIELDS = { stdout = true, body = true }
--- The position of each callback whose result is not examined for an exit code or a status.
-local UNEXAMINED_CALLBACK_POSITION = {
+-- The fields that tell whether they have failed.
+local OUTCOME_FIELDS = { status = true, code = true, signal = true, timed_out = true }
+-- The position of each callback whose result only says whether it has returned an error.
+local CALLBACK_POSITION = {
   ["mk.on"] = 2,
   ["mk.timer.after"] = 2,
   ["mk.timer.every"] = 2,
@@ -94,7 +97,7 @@ local STARTS_EXCLUSIVE_WORK = {
 --   { is_foreign }         another module, or a value that comes from one
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the
---                          function's path
+--                          function's path; a variable has `unchecked_before` instead
 --   { map }                the results or the errors of mk.task.map, which share `map`, a table
 --                          { at, can_fail, is_checked }; the results have the errors in `second`
 --   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning;
@@ -122,6 +125,7 @@ local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if
 
 ---@class lint.Usage What a file does, as far as the warnings about the whole file need it.
 ---@field calls lint.Call[]
+---@field loops lint.Loop[]
 ---@field containers table<integer, string> By position, the warning for a call that starts a container.
 ---@field is_exclusive boolean? True if the file calls one of STARTS_EXCLUSIVE_WORK.
 ---@field has_cleanup boolean? True if it calls mk.exec.defer.
@@ -258,6 +262,12 @@ function rules.discard(value)
   end
 end
 
+function rules.loop(loop)
+  if is_strict then
+    table.insert(usage.loops, loop)
+  end
+end
+
 local function mark_checked(value)
   if value.if_ignored then
     value.is_checked = true
@@ -356,6 +366,7 @@ function rules.bind(value, variable)
     value.call.variable = value
   end
   -- Any use of the variable may examine the outcome, or keep the handle.
+  value.unchecked_before = value.unchecked or value.unchecked_before
   value.unchecked = nil
   value.call = nil
   value.defaulted = nil
@@ -437,14 +448,71 @@ local function warn_if_reserved(callee, arguments)
   end
 end
 
--- Warns if a callback returns an outcome that the API function will not examine.
-local function discard_callback_results(callee, arguments)
-  local callback = arguments[UNEXAMINED_CALLBACK_POSITION[callee.path]]
-  if callback and callback.returns then
-    for _, value in ipairs(callback.returns) do
-      mark_checked(value) -- A returned error fails the callback.
-      warn_if_unexamined(value)
+-- Returns true if the script does nothing with a variable's result but to read its output, and to
+-- return it from fn.
+local function is_only_returned(value, fn)
+  local other_uses = value.uses - #value.reads
+  for _, returned in ipairs(fn.returns) do
+    if returned == value then
+      other_uses = other_uses - 1
     end
+  end
+  for _, read in ipairs(value.reads) do
+    if OUTCOME_FIELDS[read.name] then
+      return false
+    end
+  end
+  return other_uses <= 0
+end
+
+-- Warns if a function returns a response or the result of a program without examining it.
+local function warn_of_returned_outcomes(fn, is_visited)
+  if not fn or not fn.returns or is_visited[fn] then
+    return
+  end
+  is_visited[fn] = true
+  for _, value in ipairs(fn.returns) do
+    local path = value.unchecked_before
+    if value.unchecked or (path and is_only_returned(value, fn)) then
+      warn(value.at, IGNORED_OUTCOME:format(value.unchecked or path))
+    elseif value.call then
+      warn_of_returned_outcomes(value.call.callee, is_visited)
+    end
+  end
+end
+
+-- Returns the functions in a definition of a kind of task, or in a table of such definitions.
+local function list_task_functions(definition)
+  local found = { definition }
+  for _, key in ipairs(definition.keys or {}) do
+    table.insert(found, operators.find_key(key.value, "run") or key.value)
+  end
+  return found
+end
+
+-- Returns the callbacks of a call for which a failed response or program counts as a success. The
+-- runtime examines the results of subscriptions, commit hooks and mk.kv.follow.
+local function list_unexamining_callbacks(path, arguments)
+  local is_commit_hook = path == "mk.on" and arguments[1] and arguments[1].string == "commit"
+  if is_commit_hook or path == "mk.kv.subscribe" or path == "mk.kv.follow" then
+    return {}
+  elseif path == "mk.Queue:define" then
+    return list_task_functions(arguments[2] or arguments[1] or {})
+  elseif path == "mk.singleton" then
+    return { arguments[2], operators.find_key(arguments[3], "check") }
+  elseif path == "mk.task.map" then
+    return { arguments[3] }
+  end
+  return { arguments[CALLBACK_POSITION[path]] }
+end
+
+local function check_callback_results(callee, arguments)
+  local callback = arguments[CALLBACK_POSITION[callee.path]]
+  for _, value in ipairs(callback and callback.returns or {}) do
+    mark_checked(value) -- A returned error fails the callback.
+  end
+  for _, fn in ipairs(list_unexamining_callbacks(callee.path, arguments)) do
+    warn_of_returned_outcomes(fn, {})
   end
 end
 
@@ -525,7 +593,7 @@ function rules.close_call(callee, arguments, at, scope)
   end
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
-  discard_callback_results(callee, arguments)
+  check_callback_results(callee, arguments)
   warn_of_misplaced_options(callee, signature, arguments)
   warn_if_reserved(callee, arguments)
   record_usage(callee.path, arguments[1], at)
@@ -553,7 +621,7 @@ end
 local function walk_file(text, known_assignments)
   mistakes = {}
   warnings = {}
-  usage = { containers = {}, calls = {} }
+  usage = { containers = {}, calls = {}, loops = {} }
   assigned = known_assignments or { variables = {}, fields = {} }
   return walk(text, rules, known_assignments)
 end
@@ -579,6 +647,9 @@ local function check_file(path, text)
   -- suspect name valid.
   if is_strict or #mistakes > 0 then
     walk_file(text, assignments)
+  end
+  if is_strict then
+    unreachable.check(usage.calls, usage.loops, report_mistake, warn)
   end
   table.sort(mistakes, function(a, b)
     return a.at < b.at

@@ -11,11 +11,24 @@ local SHORT_INTERVAL_MS = 10
 local LONG_TIMER_MS = 3600 * 1000
 -- The events that can say that this node is the leader.
 local LEADER_EVENTS = { leader_elected = true, leader_ready = true, role_change = true }
+-- The other events that recur with elections.
+local ELECTION_EVENTS = {
+  leader_lost = true,
+  step_down = true,
+  term_change = true,
+  election_started = true,
+  quorum_lost = true,
+  quorum_regained = true,
+}
 
 local TOO_MANY_CALLS =
   "the file has %d calls by this line, so some checks end here; split it into modules"
 local OUTLIVES_LEADERSHIP = "the hook starts %s, which continues after this node has lost the leadership; "
   .. "use mk.while_leader instead of the hook"
+local PILES_UP = "each election adds another %s, and the earlier ones remain; %s"
+local PILING_HOOK =
+  PILES_UP:format("hook", "register it in the main chunk or in mk.while_leader, or give it a name")
+local PILING_MONITOR = PILES_UP:format("monitor", "create it in the main chunk")
 local LONG_TIMER = "this timer of an hour or more starts again whenever the work moves or is deployed, so it "
   .. 'may never fire; use mk.timer.every(ms, fn, { durable = "NAME" })'
 local SHORT_INTERVAL = "the interval is only %g ms; times are in milliseconds, so write %g for %g s"
@@ -49,7 +62,9 @@ local NO_RUNNER = {}
 ---@field at integer
 ---@field runner table The entry in RUNNERS, or an empty table.
 ---@field target lint.Function? The function of the file that the call runs, directly or as a callback.
+---@field fn lint.Function The enclosing function.
 ---@field loop lint.Loop?
+---@field statement lint.Statement
 ---@field is_in_chunk boolean? True if the call is outside any function.
 ---@field role "leader"|"follower"|nil This node's role, if the conditions before the call show it.
 ---@field role_test lint.Call? The call on which those conditions depend.
@@ -83,7 +98,9 @@ function calls.add(all, scope, callee, arguments, at)
     at = at,
     runner = runner,
     target = to_function(target),
+    fn = scope.fn,
     loop = scope.loop,
+    statement = scope.statement,
     is_in_chunk = scope.fn.is_chunk,
     role = operators.find_required_role(scope.condition),
     role_test = scope.condition.role_test,
@@ -97,9 +114,21 @@ function calls.add(all, scope, callee, arguments, at)
   return call
 end
 
+--- Returns the path of the API function that a call runs, directly or as the callback of a runner.
+---@param call lint.Call
+---@return string?
+function calls.get_path(call)
+  return (call.arguments[call.runner.position] or call.callee).path
+end
+
+-- Returns the event for which a call registers a hook, or nil.
+local function find_event(call)
+  return call.path == "mk.on" and call.arguments[1] and call.arguments[1].string or nil
+end
+
 -- Returns the event if the call registers a hook for one of LEADER_EVENTS, or nil.
 local function find_leader_event(call)
-  local event = call.path == "mk.on" and call.arguments[1] and call.arguments[1].string
+  local event = find_event(call)
   return LEADER_EVENTS[event] and event or nil
 end
 
@@ -204,6 +233,9 @@ local function describe_endless_work(call)
     return "a repeating timer"
   end
   local runner = call.runner
+  if runner.is_daemon and calls.get_path(call) == "mk.kv.follow" then
+    return "a daemon with mk.kv.follow"
+  end
   if not call.target or not (runner.is_timer or runner.is_daemon) then
     return nil
   end
@@ -250,6 +282,32 @@ local function check_hook(hook, is_leader_only, warn)
   end
   local IS_RESULT_DISCARDED <const> = true
   visit(hook, is_leader_only, IS_RESULT_DISCARDED)
+end
+
+-- Returns the warning for a call that adds something to the app each time that it runs, or nil.
+local function describe_piling(call)
+  if call.path == "mk.health.monitor" then
+    return PILING_MONITOR
+  end
+  local options = call.arguments[3]
+  local is_replaced = may_have_option(options, "name") or may_have_option(options, "once")
+  return call.path == "mk.on" and not is_replaced and PILING_HOOK or nil
+end
+
+-- Returns true unless a condition other than the node's role may restrict a call to one election.
+local function recurs(call)
+  return call.is_certain or call.role ~= nil or call.loop ~= nil
+end
+
+-- Warns about the hooks and monitors that an election hook creates without keeping the handle.
+local function check_piling(hook, warn)
+  for _, call in ipairs(hook and list_reached_calls(hook, recurs) or {}) do
+    local is_lost = is_unused(call) or is_returned(hook, call)
+    local warning = recurs(call) and is_lost and describe_piling(call)
+    if warning then
+      warn(call.at, warning)
+    end
+  end
 end
 
 -- Timers ------------------------------------------------------------------------------------------
@@ -336,6 +394,7 @@ local function check_task(fn, has_waited, is_new, warn)
 end
 
 calls.can_wait = can_wait
+calls.list_reached = list_reached
 calls.is_returned = is_returned
 
 --- Calls warn(at, message) for each warning about the calls of a file.
@@ -352,6 +411,10 @@ function calls.check(all, warn)
       check_work(fn, warn)
     elseif call.runner.is_task then
       check_task(call.target, call.runner.is_timer, is_new_task, warn)
+    end
+    local is_election_hook = event or ELECTION_EVENTS[find_event(call)]
+    if is_election_hook and not may_have_option(call.arguments[3], "once") then
+      check_piling(fn, warn)
     end
     check_interval(call, warn)
   end

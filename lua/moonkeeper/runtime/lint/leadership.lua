@@ -1,12 +1,16 @@
 -- The warnings about tests of the leadership that lose work: a test in the main chunk, which is not
--- repeated after an election, and a test in a commit hook, which passes each entry only once.
+-- repeated after an election, and a test in a commit hook, in mk.kv.follow or in a loop over a watch,
+-- which pass each change only once.
 local calls = require "moonkeeper.runtime.lint.calls"
 local core = require "moonkeeper.core"
 
 local TESTED_ONCE = "the main chunk tests the leadership only once, so the work that depends on it "
   .. "does not follow later elections; use mk.while_leader"
-local GUARDED_HOOK = "this commit hook acts only on the leader, so a new leader skips the entries "
+local GUARDED = "this %s acts only on the leader, so a new leader skips the %s "
   .. "that the previous one has not handled; use mk.kv.subscribe"
+local GUARDED_HOOK = GUARDED:format("commit hook", "entries")
+local GUARDED_FOLLOW = GUARDED:format("function of mk.kv.follow", "changes")
+local GUARDED_LOOP = GUARDED:format("loop over a watch", "changes")
 
 -- The functions that start work or have an effect outside the script. Reading and logging are no
 -- actions, because a script loses nothing by skipping them.
@@ -14,7 +18,7 @@ local ACTIONS = {}
 for path in
   ([[
   on while_leader singleton timer.after timer.every task.spawn task.spawn_daemon
-  kv.set kv.create kv.delete kv.delete_range kv.txn kv.watch kv.follow kv.subscribe
+  kv.set kv.add kv.create kv.delete kv.delete_range kv.txn kv.watch kv.follow kv.subscribe
   raft.propose Machine:propose Queue:define Queue:submit lock.acquire lock.with
   exec.run exec.spawn Process:write fs.write fs.append fs.remove cluster.call cluster.handle
   http.request http.get http.post http.route net.connect Socket:send Udp:send
@@ -136,12 +140,12 @@ local function check_main_chunk(all, warn)
   end
 end
 
--- Commit hooks ------------------------------------------------------------------------------------
+-- Consumers of changes ----------------------------------------------------------------------------
 
--- Warns if a hook has actions, and tests for the leadership before each of them.
-local function check_commit_hook(hook, warn)
+-- Returns the test if a function has actions, and tests for the leadership before each of them.
+local function find_guard(consumer)
   local test, acts_on_followers
-  search({ hook }, function(call, fn)
+  search({ consumer }, function(call, fn)
     if call.role == "leader" and call.role_test then
       test = test or (leads_to_action(call, fn) and call.role_test)
       return false
@@ -149,9 +153,72 @@ local function check_commit_hook(hook, warn)
     -- If a call receives a function of the file, the actions of that function decide.
     acts_on_followers = acts_on_followers or (is_action(call, fn) and not list_functions(call)[1])
   end)
+  return not acts_on_followers and test or nil
+end
+
+local function check_callback(callback, warning, warn)
+  local test = callback and find_guard(callback)
   -- A test in the main chunk has its own warning.
-  if test and not test.is_in_chunk and not acts_on_followers then
-    warn(test.at, GUARDED_HOOK)
+  if test and not test.is_in_chunk then
+    warn(test.at, warning)
+  end
+end
+
+-- Returns the loop in which a call handles the changes of a watch, or nil.
+local function find_watch_loop(call)
+  if call.path == "mk.Watch:next" then
+    return call.loop
+  end
+  local loop = call.loop
+  while loop and loop.condition.class ~= "mk.Watch" do
+    loop = loop.outer
+  end
+  return loop
+end
+
+-- Checks the body of a loop as if it were a function.
+local function check_watch_loop(loop, fn, warn)
+  local body = { calls = {}, returns = {} }
+  local loops = { [loop] = true }
+  for _, call in ipairs(fn.calls) do
+    if is_in_any_loop(call, loops) then
+      table.insert(body.calls, call)
+    end
+  end
+  local test = find_guard(body)
+  -- A test before the loop only decides whether the watch is read at all.
+  if test and (test.fn ~= fn or is_in_any_loop(test, loops)) then
+    warn(test.at, GUARDED_LOOP)
+  end
+end
+
+-- Returns the set of functions within leader-only work, whose watches start anew on each leader.
+local function find_leader_only_functions(all)
+  local works, is_leader_only = {}, {}
+  for _, call in ipairs(all) do
+    if call.path == "mk.while_leader" then
+      table.insert(works, call.arguments[2])
+    end
+  end
+  search(works, function(_, fn)
+    is_leader_only[fn] = true
+  end)
+  return is_leader_only
+end
+
+local function check_consumers(all, warn)
+  local is_leader_only, is_checked = find_leader_only_functions(all), {}
+  for _, call in ipairs(all) do
+    local event = call.path == "mk.on" and call.arguments[1]
+    local loop = not is_leader_only[call.fn] and find_watch_loop(call)
+    if event and event.string == "commit" then
+      check_callback(call.arguments[2], GUARDED_HOOK, warn)
+    elseif calls.get_path(call) == "mk.kv.follow" and not is_leader_only[call.fn] then
+      check_callback(call.arguments[(call.runner.position or 0) + 2], GUARDED_FOLLOW, warn)
+    elseif loop and not is_checked[loop] then
+      is_checked[loop] = true
+      check_watch_loop(loop, call.fn, warn)
+    end
   end
 end
 
@@ -159,12 +226,7 @@ end
 ---@param all lint.Call[] All calls of the file.
 function leadership.check(all, warn)
   check_main_chunk(all, warn)
-  for _, call in ipairs(all) do
-    local event, hook = call.arguments[1], call.arguments[2]
-    if call.path == "mk.on" and hook and event.string == "commit" then
-      check_commit_hook(hook, warn)
-    end
-  end
+  check_consumers(all, warn)
 end
 
 return leadership

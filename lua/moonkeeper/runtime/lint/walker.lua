@@ -36,6 +36,7 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
 ---@field close_call fun(callee: table, args: lint.Arguments, at: integer, scope: lint.Scope): table?
+---@field loop fun(loop: lint.Loop) Receives each loop before its body is read.
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
 ---@field test fun(value: table): table? Receives a condition, and returns what is known about its truth.
 ---@field assume fun(condition: table, value: table, is_true: boolean): table? Returns the condition
@@ -82,12 +83,22 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field condition table The value that keeps the loop going: its condition, or its iterator.
 ---@field exits table<string, true> The ways out of its body: "break", "return" and labels.
 ---@field outer lint.Loop? The enclosing loop of the same function.
+---@field statement lint.Statement
+
+---@class lint.Statement
+---@field at integer
+---@field kind string Its first token.
+---@field outer lint.Statement? The enclosing statement of the same function.
+---@field is_in_chunk boolean? True outside any function.
+---@field next_at integer? The position of the next statement of its block, unless that only ends the
+--- block with `return` or `error`, or is a label.
 
 ---@class lint.Scope
 ---@field variables table<string, lint.Variable>
 ---@field outer lint.Scope?
 ---@field fn lint.Function The innermost function, or the chunk.
 ---@field loop lint.Loop? The innermost loop of that function.
+---@field statement lint.Statement? The innermost statement of that function.
 ---@field condition table The value of the conditions under which the function reaches this point.
 ---@field is_conditional boolean? True inside a branch or a loop of that function.
 
@@ -202,6 +213,7 @@ function Walker:open_scope()
     outer = outer,
     fn = outer.fn,
     loop = outer.loop,
+    statement = outer.statement,
     condition = outer.condition,
     is_conditional = outer.is_conditional,
   }
@@ -520,8 +532,11 @@ end
 
 -- Opens the scope of a loop's body, and returns the lint.Loop.
 function Walker:open_loop(condition)
-  local loop = { condition = condition, exits = {}, outer = self.scope.loop }
-  table.insert(self.scope.fn.loops, loop)
+  local scope = self.scope
+  local loop =
+    { condition = condition, exits = {}, outer = scope.loop, statement = scope.statement }
+  table.insert(scope.fn.loops, loop)
+  self.rules.loop(loop)
   self:open_scope()
   self.scope.loop = loop
   self.scope.is_conditional = true
@@ -689,12 +704,28 @@ statements["local"] = function(self)
   end
 end
 
+-- Begins the statement at the current token, which follows `previous` in its block.
+---@param previous lint.Statement?
+---@param outer lint.Statement?
+---@return lint.Statement
+function Walker:begin_statement(previous, outer)
+  local kind = self.kind
+  local is_ending = kind == "return" or (kind == "name" and self.value == "error")
+  if previous and not is_ending and kind ~= "::" then -- A jump can reach a label.
+    previous.next_at = self.at
+  end
+  self.scope.statement =
+    { at = self.at, kind = kind, outer = outer, is_in_chunk = self.scope.fn.is_chunk }
+  return self.scope.statement
+end
+
 -- Returns true if the block ends with a jump.
 function Walker:block()
-  local has_jumped = false
+  local outer = self.scope.statement
+  local current
   while not BLOCK_ENDS[self.kind] do
     if self.kind ~= ";" then
-      has_jumped = JUMPS[self.kind]
+      current = self:begin_statement(current, outer)
     end
     local statement = statements[self.kind]
     if statement then
@@ -704,7 +735,8 @@ function Walker:block()
       self:call_or_assignment()
     end
   end
-  return has_jumped
+  self.scope.statement = outer -- The condition of `repeat` belongs to the loop.
+  return current ~= nil and JUMPS[current.kind]
 end
 
 -- Walks `text` and returns the targets of its assignments. Pass the result of one walk as
