@@ -12,6 +12,7 @@
 #include <xxhash.h>
 
 #include "base/assert.h"
+#include "lua/value.h"
 #include "script/core/host.h"
 #include "script/core/thread.h"
 
@@ -67,10 +68,13 @@ static int read_slot(lua_State *L)
     return lua_gettop(L) - 1;
 }
 
-/* field(slot, name) -> slot. Respects __index. */
+/* field(slot, name) -> slot. Respects __index, but a stand-in must not notice the read. */
 static int get_field(lua_State *L)
 {
-    lua_getfield(script, (int)luaL_checkinteger(L, 1), luaL_checkstring(L, 2));
+    lua_pushvalue(script, (int)luaL_checkinteger(L, 1));
+    value_resolve_stand_in(script, -1);
+    lua_getfield(script, -1, luaL_checkstring(L, 2));
+    lua_remove(script, -2);
     ASSERT(lua_checkstack(script, LUA_MINSTACK));
     lua_pushinteger(L, lua_gettop(script));
     return 1;

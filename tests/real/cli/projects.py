@@ -169,7 +169,7 @@ class Scenarios(InDirectory):
         self.write({"p/a_test.lua": HEAD + PASSES, "p/b.lua": computed + PASSES, "p/app.lua": app})
         self.assert_selects("p", "p/a_test.lua", "p/b.lua")
         self.write({"p/c.lua": 'local t = require "helpr"\n' + PASSES})
-        self.expect(2, ["test", "p"], "helpr")
+        self.expect(1, ["test", "p"], "helpr")
 
     def test_scenario_that_cannot_load_fails_the_run(self):
         for name, text in (
@@ -178,7 +178,7 @@ class Scenarios(InDirectory):
             ("b.lua", HEAD + "x()"),
         ):
             self.write({"p/good_test.lua": HEAD + PASSES, "p/sub/" + name: text})
-            self.expect(2, ["test", "p"], f"p/sub/{name}:")
+            self.expect(1, ["test", "p"], f"p/sub/{name}:", "1 passed, 1 failed")
             os.remove("p/sub/" + name)
 
     def test_directory_without_tests_fails_the_run(self):

@@ -208,7 +208,7 @@ check(
 > function ask(receive) s = mk.net.connect "echo:7" s:send "unfinished" return receive(s) end
 > mk.task.with_timeout(50, ask, function(s) return s:receive() end)
 nil {code=timeout message=timed out after 50 ms}
-> s:is_connected(), s:receiveany(100)
+> s:is_connected(), s:receive(5)
 false nil {code=unreachable message=the socket is closed reason=closed} ""
 > mk.task.with_timeout(50, ask, function(s) return mk.task.with_timeout(500, s.receive, s) end)
 nil {code=timeout message=timed out after 50 ms}

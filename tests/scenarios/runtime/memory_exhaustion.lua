@@ -169,7 +169,7 @@ end, { timeout_ms = 200000, seeds = 1 })
 t.it("a nearly full heap is a warning until the data is released", function()
   local c <close> = start "none"
   c:program "beat" -- The app is idle from now on.
-  t.eq(c:node(1):http("POST", "/keep", "32").status, 200)
+  t.eq(c:node(1):http("POST", "/keep", "30").status, 200)
   c:run_for(10000)
   t.eq(t.ok(find_problem(c, "app_memory_low")).severity, "warning")
   c:node(1):http("POST", "/keep", "0")

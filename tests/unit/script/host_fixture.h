@@ -285,9 +285,12 @@ static inline void follow(struct fixture *f, uint64_t term, const char *leader)
     set_view(f);
 }
 
-/* Posts an event with one integer field. */
+/* Posts an event with one integer field. As on a node, the view is at least as new as the event. */
 static inline void post(struct fixture *f, const char *name, const char *key, uint64_t value)
 {
+    if (strcmp(name, "leader_ready") == 0 && !f->view.leader_ready) {
+        lead(f, f->view.term, f->view.token, 0);
+    }
     struct script_event *event = script_event_new(name);
     event->time_ms = fixture_wall_ms(f);
     event->term = f->view.term;

@@ -252,7 +252,7 @@ static void failed_call_is_repeated_with_backoff(void **state)
     fixture_close(&f);
 }
 
-/* The script may have promoted its host on leader_elected, long before leader_ready. */
+/* The script may have promoted its host on leader_elected, before its hook for leader_ready. */
 static void demotion_is_not_repeated_after_an_election(void **state)
 {
     (void)state;

@@ -20,14 +20,14 @@ static void expect_killed(const char *body)
     struct buffer source = {0};
     buffer_add_format(&source,
                       "local mk = require 'moonkeeper'\n"
-                      "mk.on('leader_ready', function() local function spin() %s end %s\n"
+                      "mk.on('term_change', function() local function spin() %s end %s\n"
                       "  mk.log.info('it came back') end)\n"
-                      "mk.on('leader_ready', function() mk.log.info('the other hook') end)\n"
+                      "mk.on('term_change', function() mk.log.info('the other hook') end)\n"
                       "mk.log.info('loaded')\n",
                       SPIN, body);
     rig_open(&rig, buffer_text(&source));
     wait_logged(&rig, "loaded");
-    post_event(&rig, "leader_ready");
+    post_event(&rig, "term_change");
     wait_logged(&rig, "killed: exceeded the CPU time limit");
     wait_logged(&rig, "the other hook");
     assert_null(strstr(buffer_text(&rig.logged), "it came back"));
@@ -117,7 +117,7 @@ static void long_c_call_does_not_block_node(void **state)
     (void)state;
     struct rig rig = {0};
     rig_open(&rig, "local mk = require 'moonkeeper'\n"
-                   "mk.on('leader_ready', function()\n"
+                   "mk.on('term_change', function()\n"
                    "  local t = {} for i = 1, 100000 do t[i] = i end\n"
                    "  mk.log.info('begins')\n"
                    "  for i = 1, 20 do table.sort(t) end table.concat(t)\n"
@@ -125,7 +125,7 @@ static void long_c_call_does_not_block_node(void **state)
                    "end)\n"
                    "mk.log.info('loaded')\n");
     wait_logged(&rig, "loaded");
-    post_event(&rig, "leader_ready");
+    post_event(&rig, "term_change");
     wait_logged(&rig, "begins");
     struct script_view view = {.role = SCRIPT_LEADER, .term = 1};
     uint64_t longest_us = 0;
