@@ -13,7 +13,7 @@
 -- After a lost update, the handler's own writes may defeat each other in every attempt. The batch
 -- is therefore *serialized*: it is delivered again one transaction at a time, and mk.task.map makes
 -- one call at a time. Transactions stay whole, because a handler may recognize them by their index.
--- A further lost update is a failure.
+-- A further lost update, or that of a single change, is a failure.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local conflicts = require "moonkeeper.util.conflicts"
@@ -146,7 +146,7 @@ end
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
 ---@field next_change integer? Position in the current transaction, if each of its changes is a call.
----@field is_serial boolean? True if the batches up to `split_until` are serialized.
+---@field is_serial boolean? True if this batch, and those up to `split_until`, are serialized.
 ---@field has_raised_lost_update boolean? True if the last call has ended that way.
 ---@field first_conflicts table? State of util/conflicts.lua for the current batch.
 local Consumer = {}
@@ -250,9 +250,10 @@ function Consumer:call_handler(items, is_partial)
     end
     return SPLIT
   end
-  if not self.is_serial then
+  if #items > 1 and not self.is_serial then
     return SERIALIZE
   end
+  self.is_serial = true -- A map over something else may have caused the lost update of one change.
   core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
   error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
 end
