@@ -280,7 +280,7 @@ class Files(KvTest):
         self.load({}, "app --prune")
         self.assertEqual(self.values(), {})
 
-    def test_leased_and_own_keys_are_skipped(self):
+    def test_leased_and_own_keys_are_not_transferred(self):
         self.start()
         own = dict.fromkeys(
             ["lock/a/1", "cron/a", "mk.control/a", "mk.timer/a/b", "request/named/a"], 1
@@ -294,8 +294,11 @@ class Files(KvTest):
         done = self.cli("kv export ''")
         self.assertEqual(json.loads(done.stdout), ordinary)
         self.assertRegex(done.stderr, "skipped 7 keys .*: cron/a, leased, lock/a/1, ")
-        done = self.load(dict.fromkeys([*skipped, "cron/new"], 2), "'' --force")
-        self.assertIn("skipped 8 keys", done.stderr)
+        for mode in "--force", "--dry-run":
+            done = self.load(dict.fromkeys([*skipped, "cron/new", "new"], 1), f"'' {mode}", ERROR)
+            self.assertIn("cannot import 8 keys", done.stderr)
+            self.assertIn(", ".join(sorted([*skipped, "cron/new"])), done.stderr)
+        self.assertEqual(self.values(), {**skipped, **ordinary})
         self.load({}, "'' --prune --force")
         self.assertEqual(self.values(), skipped)
 

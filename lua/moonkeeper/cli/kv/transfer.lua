@@ -13,7 +13,7 @@ local TXN_OPS_MAX = 128
 -- The default and the maximum of limits.proposal_bytes.
 local COMMAND_BYTES_DEFAULT = 1600 << 10
 local COMMAND_BYTES_MAX = 2 << 20
-local SKIPPED_SHOWN = 5
+local KEYS_SHOWN_MAX = 20
 -- The records of bundled:request, which need no special permission.
 local UNRESERVED_OWN_PREFIXES = { "request/named/", "request/stored/" }
 
@@ -58,22 +58,18 @@ function transfer.is_temporary(record)
   return record ~= nil and ((record.lease or 0) ~= 0 or record.ttl_ms ~= nil)
 end
 
--- A user's key can have a reserved prefix by accident, so the first keys are named.
-local function note_skipped(keys)
-  if #keys == 0 then
-    return
-  end
+-- Describes keys that neither command transfers. A user's key can have a reserved prefix by
+-- accident, so the first keys are named.
+local function describe_excluded(keys)
   table.sort(keys)
   local shown = {}
-  for i = 1, math.min(#keys, SKIPPED_SHOWN) do
+  for i = 1, math.min(#keys, KEYS_SHOWN_MAX) do
     shown[i] = cli.escape(keys[i])
   end
-  cli.note(
-    ("skipped %s with a lease, a TTL or a prefix of moonkeeper's: %s%s"):format(
-      cli.plural(#keys, "key"),
-      table.concat(shown, ", "),
-      #keys > #shown and ", ..." or ""
-    )
+  return ("%s with a lease, a TTL or a prefix of moonkeeper's: %s%s"):format(
+    cli.plural(#keys, "key"),
+    table.concat(shown, ", "),
+    #keys > #shown and ", ..." or ""
   )
 end
 
@@ -90,7 +86,9 @@ function transfer.export(args, flags)
       end
     end)
   end)
-  note_skipped(skipped)
+  if #skipped > 0 then
+    cli.note("skipped " .. describe_excluded(skipped))
+  end
 end
 
 -- ---- planning an import -------------------------------------------------------------------------
@@ -152,12 +150,27 @@ local function new_change(action, key, value, record)
   return { action = action, key = key, op = op, bytes = #cli.to_msgpack(op) }
 end
 
--- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys
--- }.
-local function compare(values, records, prunes)
+-- Exits if the file has a key that the import must not write.
+local function check_transferable(values, records, own_prefixes)
+  local excluded = {}
+  for key in pairs(values) do
+    if is_own_key(key, own_prefixes) or transfer.is_temporary(records[key]) then
+      table.insert(excluded, key)
+    end
+  end
+  if #excluded > 0 then
+    cli.fail(
+      "invalid",
+      "cannot import " .. describe_excluded(excluded),
+      "Remove them from the file. To replace a key that expires, delete it first"
+    )
+  end
+end
+
+-- Returns the changes in key order, and the number of the file's keys that need none.
+local function compare(values, records, own_prefixes, prunes)
   local changes = {}
-  local others = { unchanged = 0, skipped = {} }
-  local own_prefixes = fetch_own_prefixes()
+  local unchanged = 0
   for key, record in pairs(records) do
     local is_pruned = prunes and values[key] == nil
     if is_pruned and not is_own_key(key, own_prefixes) and not transfer.is_temporary(record) then
@@ -166,10 +179,8 @@ local function compare(values, records, prunes)
   end
   for key, value in pairs(values) do
     local record = records[key]
-    if is_own_key(key, own_prefixes) or transfer.is_temporary(record) then
-      table.insert(others.skipped, key)
-    elseif record and record.value == cli.to_msgpack(value) then
-      others.unchanged = others.unchanged + 1
+    if record and record.value == cli.to_msgpack(value) then
+      unchanged = unchanged + 1
     else
       changes[#changes + 1] = new_change(record and "update" or "create", key, value, record)
     end
@@ -177,7 +188,7 @@ local function compare(values, records, prunes)
   table.sort(changes, function(a, b)
     return a.key < b.key
   end)
-  return changes, others
+  return changes, unchanged
 end
 
 local function check_unprotected(changes)
@@ -305,7 +316,7 @@ local function submit(send, ops, progress)
   cli.fail_with(err)
 end
 
-local function print_result(changes, others, is_atomic, is_dry_run)
+local function print_result(changes, unchanged, is_atomic, is_dry_run)
   local keys = { create = mk.array {}, update = mk.array {}, delete = mk.array {} }
   for _, change in ipairs(changes) do
     table.insert(keys[change.action], change.key)
@@ -319,8 +330,8 @@ local function print_result(changes, others, is_atomic, is_dry_run)
       created = keys.create,
       updated = keys.update,
       deleted = keys.delete,
-      unchanged = others.unchanged,
-      skipped = #others.skipped,
+      unchanged = unchanged,
+      skipped = 0,
       atomic = is_atomic,
     },
     is_dry_run and "%d to create, %d to update, %d to delete, %d unchanged"
@@ -328,7 +339,7 @@ local function print_result(changes, others, is_atomic, is_dry_run)
     #keys.create,
     #keys.update,
     #keys.delete,
-    others.unchanged
+    unchanged
   )
 end
 
@@ -340,7 +351,9 @@ function transfer.import(args, flags)
   end
   local values = read_values(path, prefix)
   local records = read_records(prefix)
-  local changes, others = compare(values, records, flags.prune)
+  local own_prefixes = fetch_own_prefixes()
+  check_transferable(values, records, own_prefixes)
+  local changes, unchanged = compare(values, records, own_prefixes, flags.prune)
   local batches = make_batches(changes)
   local progress = { is_atomic = true, written = 0 }
   if not flags.force then
@@ -355,7 +368,6 @@ function transfer.import(args, flags)
       submit(check_ops, batch, progress)
     end
   end
-  note_skipped(others.skipped)
   if #batches > 1 then
     give_up_atomicity(progress)
   end
@@ -364,7 +376,7 @@ function transfer.import(args, flags)
       submit(write_ops, batch, progress)
     end
   end
-  print_result(changes, others, progress.is_atomic, flags["dry-run"])
+  print_result(changes, unchanged, progress.is_atomic, flags["dry-run"])
 end
 
 return transfer
