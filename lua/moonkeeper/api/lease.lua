@@ -54,6 +54,7 @@ local FOREVER_MS = 1 << 40 -- about 35 years
 ---@field key string? Key of that holder, or the key or prefix of a claim in progress. Only the lease of a
 --- lock or singleton has one.
 ---@field is_revoking boolean? True once the revocation has been sent.
+---@field was_key_missing boolean? True if await_revocation() has found `key` deleted by someone else.
 ---@field start_key string? Key to delete with a late revocation.
 ---@field unfired_timers table<string, true>? For mk.lock.with, the lines of the repeating timers that have
 --- neither fired nor been canceled.
@@ -390,6 +391,15 @@ function Lease:send_revocation()
   revocation.send(describe_revocation(self), needs_fallback)
 end
 
+local function has_deleted(revocation_reply, key)
+  for _, deleted in ipairs(revocation_reply.deleted) do
+    if deleted == key then
+      return true
+    end
+  end
+  return false
+end
+
 -- Proposes the revocation and waits for one attempt. Returns true, or nil and an error. It cannot
 -- fail for a lock or singleton, because the app manager makes the further attempts.
 function Lease:await_revocation()
@@ -406,6 +416,10 @@ function Lease:await_revocation()
   -- suffices.
   local opts = self.key and {} or request_timeout.apply()
   revoked, err = core.request("propose", "kv", "lease_revoke", { id = self.id }, opts)
+  -- The reply proves nothing if prepare_revocation() has sent another revocation ahead of this one.
+  if revoked and needs_fallback and self.method ~= "propose_remotely" then
+    self.was_key_missing = not has_deleted(revoked, self.key)
+  end
   if revoked or self.key then
     return true
   end

@@ -27,6 +27,7 @@ local lock = {}
 ---@field lease lease.Lease
 ---@field key string Key of the ticket.
 ---@field token integer Log index of the ticket.
+---@field is_released boolean? True once release() has been called.
 ---@field hold lease.Hold? The tasks and programs under the lock. Nil if lock.with() has taken it.
 local Lock = {}
 Lock.__index = Lock
@@ -41,7 +42,11 @@ function Lock:remaining_ms()
   return self.lease:remaining_ms()
 end
 
+-- Returns true, or nil and the error `fenced` if the lock was lost before its first release.
 function Lock:release()
+  local is_first = not self.is_released and not self.lease.is_revoking
+  local was_valid = self:is_valid() and not self.lease:is_lost()
+  self.is_released = true
   if self.hold then
     -- A release lets running programs continue without the lock. That is wrong for a canceled task
     -- that has caught the error, as with pcall(mk.exec.run, ...), because its program is still
@@ -51,7 +56,12 @@ function Lock:release()
     core.check()
     self.hold:release()
   end
-  return self.lease:revoke()
+  self.lease:revoke() -- This cannot fail for a lock.
+  if is_first and (not was_valid or self.lease.was_key_missing) then
+    local message = ("the lock %s was lost before its release"):format(self.name)
+    return nil, core.error("fenced", message, "not_holder")
+  end
+  return true
 end
 
 -- Releases an acquired lock once no program runs under it. lock.with() releases its lock by itself.
