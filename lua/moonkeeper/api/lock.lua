@@ -2,6 +2,7 @@
 --
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease, and waits in
 -- api/lock/queue.lua. The index is its fencing token. Ending the lease deletes the ticket.
+local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local deadlocks = require "moonkeeper.api.lock.deadlocks"
 local defaults = require "moonkeeper.api.lease.defaults"
@@ -12,7 +13,12 @@ local queue = require "moonkeeper.api.lock.queue"
 local raft = require "moonkeeper.api.raft"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local submit_event = require "moonkeeper.api.history.submit"
+local task = require "moonkeeper.api.task"
 
+-- The errors of a proposal that has found no working cluster.
+local IS_OUTAGE = { not_leader = true, outcome_unknown = true, timeout = true, unreachable = true }
+local RETRY_FIRST_MS = 100
+local RETRY_MAX_MS = 1000
 local WARNING_KEY = "abandoned lock"
 local WARNING_MS = 10 * 60000 -- how long `status` shows the last abandoned lock
 
@@ -153,26 +159,46 @@ local Attempt = {
   end,
 }
 
--- Creates a ticket and waits until it is first. Returns the lock.Lock, or nil and an error. `line`
--- is the location of the request in the script.
-local function acquire(name, opts, line)
-  holds.note_request(name)
-  local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
+--- A call of lock.acquire() or lock.with(). It makes one attempt, and another after each outage.
+---@class lock.Request
+---@field name string
+---@field opts mk.LockOptions
+---@field line string Its location in the script.
+---@field until_ms number? End of timeout_ms.
+---@field failures integer Number of attempts that an outage has ended.
+
+-- Returns the timeout of a proposal, or nil for the default.
+---@param request lock.Request
+local function proposal_timeout_ms(request)
+  if not request.until_ms then
+    return nil
+  end
+  local left_ms = math.max(1, request.until_ms - core.now_ms())
+  -- Even a free lock takes two writes, so a short timeout_ms does not apply to the first attempt's.
+  return request.failures == 0 and request_timeout.at_least(left_ms) or left_ms
+end
+
+-- Creates a ticket and waits for its turn. Returns the lock.Lock, or else nil, an error, and true if
+-- an outage has caused that error.
+---@param request lock.Request
+local function try_acquire(request)
+  local name = request.name
+  local opts = request.opts
   local prefix = "lock/" .. name .. "/"
   -- { ttl_ms, renew_ms? }
   local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms)
-  -- timeout_ms limits the wait for other holders. Even a free lock takes two writes.
-  local request_ms = request_timeout.at_least(opts.timeout_ms)
-  local ticket_lease, err =
-    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = request_ms })
+  local ticket_lease, err = lease.grant(
+    terms.ttl_ms,
+    { renew_ms = terms.renew_ms, timeout_ms = proposal_timeout_ms(request) }
+  )
   if not ticket_lease then
-    return nil, err
+    return nil, err, IS_OUTAGE[err.code]
   end
   ticket_lease:begin_standby(
     "the lock " .. name,
     { has_default_ttl = not opts.ttl_ms, stall_tolerance_ms = opts.stall_tolerance_ms }
   )
-  local contender = setmetatable({ name = name, line = line, lease = ticket_lease }, Lock)
+  local contender = setmetatable({ name = name, line = request.line, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lease = ticket_lease }, Attempt)
   -- A proposal that fails can still create a ticket, whose key is then unknown.
   ticket_lease.key = prefix
@@ -180,21 +206,56 @@ local function acquire(name, opts, line)
     prefix = prefix,
     value = core.info().id,
     lease = ticket_lease.id,
-  }, { timeout_ms = request_ms, fence = false })
+  }, { timeout_ms = proposal_timeout_ms(request), fence = false })
   if not ticket then
-    return nil, create_err
+    return nil, create_err, IS_OUTAGE[create_err.code] or create_err.reason == "lease_not_found"
   end
   contender.key = ticket.key
   contender.token = ticket.index
-  local acquired, wait_err = queue.wait(contender, prefix, ticket_lease.ttl_ms, until_ms)
-  if not acquired then
+  local acquired, wait_err = queue.wait(contender, prefix, ticket_lease.ttl_ms, request.until_ms)
+  if wait_err then
     return nil, wait_err
+  end
+  if not acquired then
+    return nil, core.error("fenced", "lease expired while waiting for the lock"), true
   end
   core.start_daemon(queue.monitor_ticket, contender)
   attempt.has_succeeded = true
   deadlocks.note_acquired(contender)
   ticket_lease:set_holder(contender, on_loss)
   return contender
+end
+
+-- Returns false if waiting for the end of an outage would hold up a shutdown, or the hook that
+-- handles the loss of the leadership.
+local function may_wait_for_cluster()
+  local _, has_stopped_leading = core.is_in_promotion()
+  return not has_stopped_leading and not core.is_node_stopping()
+end
+
+-- Returns the lock.Lock, or nil and an error. After an outage, the request joins the end of the
+-- queue.
+local function acquire(name, opts, line)
+  holds.note_request(name)
+  local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
+  local request = { name = name, opts = opts, line = line, until_ms = until_ms, failures = 0 }
+  while true do
+    local contender, err, is_outage = try_acquire(request)
+    if not is_outage or not may_wait_for_cluster() then
+      return contender, err
+    end
+    request.failures = request.failures + 1
+    local delay_ms = backoff.delay_ms(RETRY_FIRST_MS, RETRY_MAX_MS, request.failures)
+    local left_ms = (until_ms or math.huge) - core.now_ms()
+    if left_ms <= delay_ms then
+      task.sleep(math.max(0, left_ms))
+      return nil, err
+    end
+    if request.failures == 1 then
+      core.log("warn", "lock request failed; retrying", { lock = name, line = line, err = err })
+    end
+    task.sleep(delay_ms)
+  end
 end
 
 local function acquire_in_span(name, opts, line)

@@ -24,6 +24,7 @@ struct retry {
     int cancel_fd;
     struct rpc_client *client; /* NULL: not connected */
     size_t endpoint; /* Position in the endpoint list. Reloading the token can change the list. */
+    bool has_reached_node;
 };
 
 uint64_t retry_now_us(void)
@@ -57,6 +58,11 @@ void retry_disable_cancel(struct retry *retry)
     if (retry->client != NULL) {
         rpc_client_set_cancel_fd(retry->client, -1);
     }
+}
+
+bool retry_has_reached_node(const struct retry *retry)
+{
+    return retry->has_reached_node;
 }
 
 void retry_free(struct retry *retry)
@@ -143,6 +149,7 @@ static enum err send_request(struct retry *retry, const struct request *r, struc
             &outcome, errmsg);
     }
     *replied = outcome.error.message.size > 0;
+    retry->has_reached_node |= e == ERR_OK || *replied;
     const bool is_poll_timeout = r->is_long_poll && e == ERR_TIMEOUT;
     if (e == ERR_OK) {
         buffer_add_bytes(out, outcome.result);

@@ -23,6 +23,8 @@ struct retry *retry_new(const struct cli *cli, int cancel_fd);
 int retry_cancel_fd(const struct retry *retry);
 /* Makes subsequent waits ignore cancel_fd. */
 void retry_disable_cancel(struct retry *retry);
+/* Returns true if a node has ever replied to a request, even with an error. */
+bool retry_has_reached_node(const struct retry *retry);
 /* Accepts NULL. */
 void retry_free(struct retry *retry);
 

@@ -244,6 +244,29 @@ static void renew_lease(struct lock *l)
     buffer_close(&result);
 }
 
+/* Revokes the lease, which deletes its ticket. */
+static enum err revoke_lease(struct lock *l, uint64_t deadline_us, struct errmsg *errmsg)
+{
+    if (l->lease == 0) {
+        return ERR_OK;
+    }
+    struct kv_request request = {.method = "propose", .name = "lease_revoke"};
+    struct buffer result = {0};
+    write_map(&request.args, 1);
+    write_u64_field(&request.args, "id", l->lease);
+    enum err e = call_kv(l, &request, deadline_us, &result, NULL, errmsg);
+    if (e == ERR_OK) {
+        l->lease = 0;
+    }
+    buffer_close(&result);
+    return e;
+}
+
+static bool has_lease_ended(const struct lock *l)
+{
+    return l->hold.state == SUPERVISE_LOST || retry_now_us() >= l->hold.until_us;
+}
+
 /* Changes the lease TTL. A shorter TTL applies locally right away, because the change may commit
  * even if the reply is lost. */
 static void set_lease_ttl(struct lock *l, uint64_t ttl_us)
@@ -267,7 +290,7 @@ static void forget_predecessor(struct lock *l)
     l->predecessor.key[0] = 0;
 }
 
-/* Joins the queue. Sets l->ticket and the fencing token. */
+/* Joins the queue. Sets l->ticket and the fencing token. Errors: EXPIRED if the lease has ended. */
 static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
 {
     char id[CLIENT_ID_BYTES], host[200] = "?", owner[256];
@@ -286,8 +309,9 @@ static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
         view_text(buffer_bytes(&result), "key", l->ticket, sizeof l->ticket);
         l->hold.token = view_u64(buffer_bytes(&result), "index");
     }
+    const bool lacks_lease = e == ERR_NOT_FOUND && has_lease_ended(l);
     buffer_close(&result);
-    return e;
+    return lacks_lease ? ERR_EXPIRED : e;
 }
 
 /* Checks the key length, because tickets of lock "a/b" share the prefix of lock "a". */
@@ -427,7 +451,7 @@ static enum err wait_for_predecessor(struct lock *l, struct errmsg *errmsg)
     return ERR_TIMEOUT;
 }
 
-/* Renews the lease if that is due. Errors: CONFLICT if --wait has expired, FENCED. */
+/* Renews the lease if that is due. Errors: CONFLICT if --wait has expired, EXPIRED. */
 static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
 {
     struct supervision *hold = &l->hold;
@@ -438,9 +462,8 @@ static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
     if (retry_now_us() >= hold->next_us) {
         renew_lease(l);
     }
-    if (hold->state == SUPERVISE_LOST || retry_now_us() >= hold->until_us) {
-        return err_format(errmsg, ERR_FENCED,
-                          "lease expired while waiting for the lock: cluster unreachable");
+    if (has_lease_ended(l)) {
+        return err_format(errmsg, ERR_EXPIRED, "lease expired while waiting for the lock");
     }
     return ERR_OK;
 }
@@ -453,8 +476,7 @@ static bool is_ticket_missing(const struct lock *l)
 
 static bool is_acquired(const struct lock *l)
 {
-    return !has_predecessor(l) && l->hold.state == SUPERVISE_HELD &&
-           retry_now_us() < l->hold.until_us;
+    return !has_predecessor(l) && !has_lease_ended(l);
 }
 
 /* Takes the result of a request. Returns it if it is a permanent error. After a transient one,
@@ -477,6 +499,9 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
 {
     for (;;) {
         enum err e = find_predecessor(l, errmsg);
+        if (e == ERR_OK && is_ticket_missing(l) && has_lease_ended(l)) {
+            return err_format(errmsg, ERR_EXPIRED, "lease expired while waiting for the lock");
+        }
         if (e == ERR_OK && is_ticket_missing(l)) {
             return err_format(errmsg, ERR_FENCED,
                               "the key %s was deleted while waiting for the lock", l->ticket);
@@ -546,13 +571,20 @@ static void maintain(struct supervision *hold)
     schedule_maintenance(l);
 }
 
-static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
+/* Joins the end of the queue with a new lease, and waits for the lock. */
+static enum err try_acquire(struct lock *l, struct errmsg *errmsg)
 {
-    struct lock *l = (struct lock *)hold;
     enum err e = l->ttl_us == 0 ? choose_default_ttl(l, errmsg) : ERR_OK;
     if (e != ERR_OK) {
         return e;
     }
+    /* Cluster time stops during an outage, so the ticket of the last attempt may still exist. */
+    e = revoke_lease(l, request_deadline_us(l), errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    l->hold.state = SUPERVISE_HELD;
+    forget_predecessor(l);
     e = grant_lease(l, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -561,9 +593,33 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    e = wait_for_lock(l, errmsg);
+    return wait_for_lock(l, errmsg);
+}
+
+/* Returns true if an attempt has failed because of an outage, and --wait has not expired. */
+static bool should_retry(const struct lock *l, enum err e)
+{
+    if (!retry_has_reached_node(l->hold.retry)) {
+        return false; /* The endpoints are probably wrong. */
+    }
+    if (e == ERR_NO_SPACE || e == ERR_STUCK) {
+        return false; /* These last until an operator acts. */
+    }
+    return (e == ERR_EXPIRED || retry_is_transient(e)) && retry_now_us() < l->wait_until_us;
+}
+
+static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
+{
+    struct lock *l = (struct lock *)hold;
+    enum err e = try_acquire(l, errmsg);
+    if (should_retry(l, e)) {
+        fprintf(stderr, "moonkeeper: %s; retrying\n", errmsg->text);
+    }
+    while (should_retry(l, e)) {
+        e = try_acquire(l, errmsg);
+    }
     if (e != ERR_OK) {
-        return e;
+        return e == ERR_EXPIRED ? ERR_FENCED : e;
     }
     l->renew_at_us = hold->next_us;
     schedule_maintenance(l);
@@ -575,18 +631,9 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
 
 static void release(struct supervision *hold)
 {
-    struct lock *l = (struct lock *)hold;
-    if (l->lease == 0) {
-        return;
-    }
-    struct kv_request request = {.method = "propose", .name = "lease_revoke"};
-    struct buffer result = {0};
     struct errmsg errmsg = {""};
-    write_map(&request.args, 1);
-    write_u64_field(&request.args, "id", l->lease);
     /* If the request fails, the lease simply expires. */
-    call_kv(l, &request, retry_now_us() + RELEASE_US, &result, NULL, &errmsg);
-    buffer_close(&result);
+    revoke_lease((struct lock *)hold, retry_now_us() + RELEASE_US, &errmsg);
 }
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
@@ -611,7 +658,8 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
             "Acquire the lock NAME and run COMMAND with the fencing token in MOONKEEPER_FENCE.\n"
             "Exits with the status of COMMAND (128 + signal if killed), 6 if --wait expires, or\n"
             "7 if the lock is lost. In that case COMMAND and all its descendants are terminated\n"
-            "before another client can acquire the lock.\n\n"
+            "before another client can acquire the lock. Once a node has replied, the wait\n"
+            "continues through outages.\n\n"
             "Without COMMAND, print the token and hold the lock until EOF on stdin. If stdin is\n"
             "/dev/null or closed, as in a background job, hold it until a signal arrives or the\n"
             "parent exits.",

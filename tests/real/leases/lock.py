@@ -231,7 +231,7 @@ class LockTest(WorkerTest):
             node.kill(guardian=True)
         self.cluster.nodes[0].start()
         wait_until(self.cluster.nodes[0].status, TIMEOUT, "the node to respond")
-        for flags in (("--wait", "0"), ("--wait", "700ms"), ("--timeout", "900ms")):
+        for flags in (("--wait", "0"), ("--wait", "700ms")):
             process = self.spawn(
                 "lock",
                 "job",
@@ -241,6 +241,30 @@ class LockTest(WorkerTest):
                 endpoints=f"127.0.0.1:{self.cluster.nodes[0].client}",
             )
             self.assertEqual(process.wait(30), NO_LEADER, f"{flags}: {process.stderr.read()}")
+
+    def test_request_waits_through_outages(self):
+        def list_keys():
+            return self.run_command("kv", "list", "lock/", "-o", "simple")[1].split()
+
+        dead = f"127.0.0.1:{free_ports(1)[0]}"
+        lock = ("lock", "job", "--timeout", "900ms")
+        self.assertEqual(self.spawn(*lock, "--", "true", endpoints=dead).wait(30), UNREACHABLE)
+        holder = self.spawn(
+            "lock", "job", "--ttl", "1h", stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        holder.stdout.readline()
+        queued = self.spawn(*lock, "--ttl", "3s", "--", "true")
+        wait_until(lambda: len(list_keys()) == 2, TIMEOUT, "the waiter's key")
+        for node in self.cluster.nodes[1:]:
+            node.kill(guardian=True)
+        late = self.spawn(*lock, "--", "true")
+        for waiter in queued, late:
+            self.assertIn("; retrying", waiter.stderr.readline())
+        for node in self.cluster.nodes[1:]:
+            node.start()
+        self.cluster.wait_settled()
+        holder.communicate(timeout=TIMEOUT)
+        self.assertEqual((queued.wait(TIMEOUT), late.wait(TIMEOUT)), (0, 0))
 
     def test_lock_passes_to_the_next_waiter(self):
         """Also prints the handoff latency in an idle and in a busy cluster."""

@@ -70,7 +70,6 @@ t.it("the lease sets the timeout of every kind of request that has none", functi
     { request = "mk.kv.list 'k'", ms = LEASE_MS },
     { request = "mk.kv.count 'k'", ms = LEASE_MS },
     { request = "mk.raft.barrier()", ms = LEASE_MS },
-    { request = "mk.lock.acquire 'inner'", ms = LEASE_MS },
     { request = "lease:revoke()", ms = LEASE_MS },
     { request = "mk.queue('q'):submit 'k'", ms = LEASE_MS },
     { request = "mk.queue('q'):get 'id'", ms = LEASE_MS },

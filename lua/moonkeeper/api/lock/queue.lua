@@ -144,12 +144,15 @@ local function set_waiting_ttl(contender, place, ttl_ms)
   contender.lease:set_ttl(ttl_ms, place.is_far) -- A far waiter also renews less often.
 end
 
--- Waits until our ticket is first. Returns true, or nil and an error. Watching only the predecessor
--- avoids waking every waiter on each release.
+-- Waits until our ticket is first, and returns true. Returns false if the lease has expired, or nil
+-- and an error. Watching only the predecessor avoids waking every waiter on each release.
 function queue.wait(contender, prefix, ttl_ms, until_ms)
   local known_ticket
   while contender:is_valid() do
     local place, err = find_place(contender, prefix, known_ticket)
+    if not contender:is_valid() then
+      break -- The ticket may be gone for that reason, and not because an operator has deleted it.
+    end
     if place and place.is_deleted then
       return nil,
         core.error("fenced", "the key of the request was deleted while waiting for the lock")
@@ -182,7 +185,7 @@ function queue.wait(contender, prefix, ttl_ms, until_ms)
       task.sleep(RETRY_MS) -- The node may still be starting.
     end
   end
-  return nil, core.error("fenced", "lease expired while waiting for the lock")
+  return false
 end
 
 -- Runs as a daemon task while the lock is held. An operator can delete the ticket, which admits the
