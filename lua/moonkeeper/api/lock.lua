@@ -166,6 +166,7 @@ local Attempt = {
 ---@field line string Its location in the script.
 ---@field until_ms number? End of timeout_ms.
 ---@field failures integer Number of attempts that an outage has ended.
+---@field detector lock.Detector
 
 -- Returns the timeout of a proposal, or nil for the default.
 ---@param request lock.Request
@@ -212,7 +213,7 @@ local function try_acquire(request)
   end
   contender.key = ticket.key
   contender.token = ticket.index
-  local acquired, wait_err = queue.wait(contender, prefix, ticket_lease.ttl_ms, request.until_ms)
+  local acquired, wait_err = queue.wait(contender, prefix, request)
   if wait_err then
     return nil, wait_err
   end
@@ -239,6 +240,8 @@ local function acquire(name, opts, line)
   holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local request = { name = name, opts = opts, line = line, until_ms = until_ms, failures = 0 }
+  local detector <close> = deadlocks.new_detector(request)
+  request.detector = detector
   while true do
     local contender, err, is_outage = try_acquire(request)
     if not is_outage or not may_wait_for_cluster() then

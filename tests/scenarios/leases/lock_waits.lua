@@ -108,3 +108,52 @@ t.it("a request fails at a shutdown", function()
   t.eq(app.list_notes(c), { true })
   t.le(c:now_ms() - start_ms, 8000)
 end)
+
+-- Returns the causes and remedies of the first node's warnings.
+local function list_warnings(c)
+  local warnings = {}
+  for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+    t.eq(problem.severity, "warning")
+    table.insert(warnings, problem.cause .. ". " .. problem.remedy)
+  end
+  return warnings
+end
+
+t.it("status warns of a task that has waited a minute for a lock while it holds another", function()
+  local c <close> = app.start [[
+    local with = mk.task.spawn(mk.lock.with, "a", function()
+      mk.task.sleep(100)
+      assert(mk.lock.with("b", function() return true end))
+    end)
+    mk.task.spawn(function()
+      local _ <close> = assert(mk.lock.acquire "b")
+      mk.task.sleep(100)
+      local _ <close> = assert(mk.lock.acquire("a", { timeout_ms = 3600000 }))
+    end)
+    mk.task.spawn(function() mk.task.sleep(200) mk.lock.with("a", function() end) end)
+    mk.timer.after(70000, function() with:cancel() end)]]
+  c:run_for(58000)
+  t.eq(list_warnings(c), {})
+  c:run_for(5000)
+  local warnings = list_warnings(c)
+  table.sort(warnings)
+  t.eq(#warnings, 2)
+  t.match(warnings[1], "app:3 .* lock b while .* lock a%. .* same order")
+  t.match(warnings[2], "app:8 .* lock a while .* lock b%. .* same order")
+  c:run_for(10000)
+  t.eq(list_warnings(c), {})
+end, { timeout_ms = 120000 })
+
+t.it("that warning lasts until the last request from its line has ended", function()
+  local c <close> = app.start [[
+    mk.task.spawn(mk.lock.with, "busy", function() mk.task.sleep(200000) end)
+    for i = 1, 2 do
+      mk.task.spawn(mk.lock.with, "own" .. i, function()
+        mk.lock.with("busy", { timeout_ms = 60000 + i * 5000 }, function() end)
+      end)
+    end]]
+  c:run_for(67000)
+  t.eq(#list_warnings(c), 1)
+  c:run_for(5000)
+  t.eq(list_warnings(c), {})
+end, { timeout_ms = 120000 })

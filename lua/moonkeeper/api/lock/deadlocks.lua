@@ -1,47 +1,135 @@
--- Detects lock requests that wait for their own task.
+-- Detects lock requests that may never succeed.
+--
+-- A request that waits for its own task raises an error. A cycle of several tasks or nodes cannot
+-- be seen from here, so `status` warns of any task that waits long for a lock while it holds another.
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
+
+local CHECK_MS = 500 -- maximum interval between checks for a request under the same lock
+local LONG_WAIT_MS = 60000
 
 local deadlocks = {}
 
 local last_acquired = setmetatable({}, { __mode = "v" }) -- this app's locks, by name
+local warned_counts = {} ---@type table<string, integer> Requests that share a warning, by its key.
 
 ---@param lock lock.Lock
 function deadlocks.note_acquired(lock)
   last_acquired[lock.name] = lock
 end
 
--- Raises an error if the lock cannot be released before the current task has acquired it.
-function deadlocks.check(name, line)
-  local other = last_acquired[name]
-  if not other or not other:is_valid() then
-    return
+-- Returns the valid locks under which the current task runs.
+---@return lock.Lock[]
+local function list_own_locks()
+  local locks = {}
+  local lease = core.lookup_inherited(leases_by_task)
+  while lease do
+    if lease.holder and not lease.holder.singleton and lease:is_valid() then
+      table.insert(locks, lease.holder)
+    end
+    lease = lease.outer
   end
-  local work = other.lease.work
-  local is_awaited_by_work = work and core.is_awaited_by(work)
-  if is_awaited_by_work or (other.hold and other.hold:awaits_current_task()) then
+  for _, hold in ipairs(holds.list()) do
+    if hold.lease:is_valid() then
+      table.insert(locks, hold.lock)
+    end
+  end
+  return locks
+end
+
+-- Returns true if the lock cannot be released before the current task continues.
+---@param lock lock.Lock
+local function awaits_current_task(lock)
+  local work = lock.lease.work
+  if work and core.is_awaited_by(work) then
+    return true
+  end
+  return lock.hold ~= nil and lock.hold:awaits_current_task()
+end
+
+-- Raises an error if the lock cannot be released before the current task has acquired it.
+---@param request lock.Request
+local function check_reentry(request)
+  local other = last_acquired[request.name]
+  if other and other:is_valid() and awaits_current_task(other) then
     local text = "cannot acquire the lock %s at %s: the request at %s holds it, and waits for this one. "
       .. "Locks are not reentrant; pass the lock to the inner function instead"
-    error(text:format(name, line, other.line), 0)
+    error(text:format(request.name, request.line, other.line), 0)
   end
 end
 
--- Returns true if the current task runs under a lock with this name, whose holder may later wait
--- for it.
-function deadlocks.is_under_lock(name)
-  local other = last_acquired[name]
-  if not other then
-    return false
+---@class lock.Detector Observes one request.
+---@field request lock.Request
+---@field warn_at_ms number
+---@field warning_key string? Set while the request is reported.
+local Detector = {}
+Detector.__index = Detector
+
+--- Returns a detector for a request of the current task. Declare it with <close>.
+---@param request lock.Request
+---@return lock.Detector
+function deadlocks.new_detector(request)
+  return setmetatable({ request = request, warn_at_ms = core.now_ms() + LONG_WAIT_MS }, Detector)
+end
+
+-- The requests of one line share a warning, so that many tasks cannot exhaust the app's reports.
+---@param self lock.Detector
+---@param held lock.Lock
+local function warn(self, held)
+  local request = self.request
+  local key = "lock request at " .. request.line
+  self.warning_key = key
+  warned_counts[key] = (warned_counts[key] or 0) + 1
+  local cause = "the request at %s has waited over a minute for the lock %s while its task holds the "
+    .. "lock %s"
+  core.health.report(key, {
+    severity = "warning",
+    cause = cause:format(request.line, request.name, held.name),
+    remedy = "This may be a deadlock. Take the locks in the same order everywhere, or set timeout_ms",
+  })
+end
+
+---@param self lock.Detector
+local function end_warning(self)
+  local key = self.warning_key
+  if not key then
+    return
   end
-  if other.hold then
-    return other.hold.roles[core.current()] ~= nil
+  self.warning_key = nil
+  warned_counts[key] = warned_counts[key] - 1
+  if warned_counts[key] == 0 then
+    warned_counts[key] = nil
+    core.health.clear(key)
   end
-  -- lock.with() has taken the lock, so its lease encloses the tasks under it.
-  local enclosing = core.lookup_inherited(leases_by_task)
-  while enclosing and enclosing ~= other.lease do
-    enclosing = enclosing.outer
+end
+
+Detector.__close = end_warning
+
+--- Must be called before each wait, and returns the longest time until the next call. Raises an
+--- error for a certain deadlock.
+---@return number
+function Detector:check()
+  local request = self.request
+  local own_locks = list_own_locks()
+  local until_warning_ms = self.warn_at_ms - core.now_ms()
+  if not own_locks[1] then
+    end_warning(self)
+  elseif until_warning_ms <= 0 and not self.warning_key then
+    warn(self, own_locks[1])
   end
-  return enclosing ~= nil
+  if not request.until_ms then -- A request with a timeout always ends.
+    check_reentry(request)
+    for _, lock in ipairs(own_locks) do
+      if lock.name == request.name then
+        return CHECK_MS -- The holder may begin to wait for this task later.
+      end
+    end
+  end
+  if own_locks[1] and until_warning_ms > 0 then
+    return until_warning_ms
+  end
+  return math.huge
 end
 
 return deadlocks

@@ -10,7 +10,6 @@
 -- Queries read the local state. With `index = token`, they first wait until it includes our ticket.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
-local deadlocks = require "moonkeeper.api.lock.deadlocks"
 local raft = require "moonkeeper.api.raft"
 local task = require "moonkeeper.api.task"
 
@@ -25,7 +24,6 @@ local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 -- time before a holder first reads its ticket, and after a failed read
 local MONITOR_PAUSE_MS = 1000
-local DEADLOCK_CHECK_MS = 500 -- maximum interval between checks for a request under the same lock
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
 -- log entries before a ticket in which to seek its predecessor
 local LOOKBACK_DISTANCES = { 64, 512 }
@@ -146,7 +144,10 @@ end
 
 -- Waits until our ticket is first, and returns true. Returns false if the lease has expired, or nil
 -- and an error. Watching only the predecessor avoids waking every waiter on each release.
-function queue.wait(contender, prefix, ttl_ms, until_ms)
+---@param contender lock.Lock
+---@param request lock.Request
+function queue.wait(contender, prefix, request)
+  local ttl_ms = contender.lease.ttl_ms
   local known_ticket
   while contender:is_valid() do
     local place, err = find_place(contender, prefix, known_ticket)
@@ -162,21 +163,14 @@ function queue.wait(contender, prefix, ttl_ms, until_ms)
       contender.lease:set_ttl(ttl_ms)
       return true
     end
-    local wait_ms = RECHECK_MS
-    if until_ms then -- A request with a timeout cannot deadlock.
-      wait_ms = until_ms - core.now_ms()
-    else
-      deadlocks.check(contender.name, contender.line)
-      if deadlocks.is_under_lock(contender.name) then -- The holder may begin to wait for this task later.
-        wait_ms = DEADLOCK_CHECK_MS
-      end
-    end
+    local wait_ms = (request.until_ms or math.huge) - core.now_ms()
     if wait_ms <= 0 then
       if not place then
         return nil, err
       end
       return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
+    wait_ms = math.min(wait_ms, request.detector:check())
     if place then
       set_waiting_ttl(contender, place, ttl_ms)
       known_ticket = watch_ticket(contender, place.predecessor, wait_ms)
