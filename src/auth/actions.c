@@ -4,6 +4,7 @@
 
 #include "auth/internal.h"
 #include "base/json_text.h"
+#include "base/match.h"
 #include "base/min.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -99,7 +100,8 @@ static bool is_record_key(struct bytes key)
 
 static bool writes_record(const struct operation *o)
 {
-    return (bytes_is(o->name, "set") || bytes_is(o->name, "create")) && is_record_key(o->key);
+    static const char *const writes[] = {"set", "add", "create", NULL};
+    return is_one_of(o->name, writes) && is_record_key(o->key);
 }
 
 static bool is_administrative(const struct user *u, const struct operation *o)

@@ -7,7 +7,7 @@
 #include "wire/reader.h"
 
 /* Arguments that affect authorization. */
-enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, IDS };
+enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, IDS, AMOUNT };
 /* All known argument names. Lease ownership is checked when the command is applied. */
 static const char *const fields[] = {
     [KEY] = "key",
@@ -21,6 +21,7 @@ static const char *const fields[] = {
     [OTHERWISE] = "otherwise",
     [COMPARE] = "compare",
     [IDS] = "ids",
+    [AMOUNT] = "amount",
     "value",
     "if_version",
     "lease",
@@ -83,11 +84,21 @@ static size_t find_field(struct bytes name)
     return field;
 }
 
+/* Returns false if the rules of release 0.11 apply, which deny "add". A new request is exempt, so
+ * that the node can refuse it with the true reason. */
+static bool has_add_rule(const struct check *c)
+{
+    return !c->user->is_applying || c->user->cluster_version >= AUTH_KV_ADD_CLUSTER_VERSION;
+}
+
 /* Returns true if the result of find_field() is an argument at the user's cluster version. */
 static bool is_known(const struct check *c, size_t field)
 {
     if (field == IDS) {
         return c->user->cluster_version >= AUTH_LEASE_IDS_CLUSTER_VERSION;
+    }
+    if (field == AMOUNT) {
+        return has_add_rule(c);
     }
     return field < FIELDS_KNOWN;
 }
@@ -304,6 +315,7 @@ static const struct {
     const char *permission; /* NULL if the scope alone determines the check */
 } operations[] = {
     {.name = "set", .scope = SCOPE_KEY, .permission = "write"},
+    {.name = "add", .scope = SCOPE_KEY, .permission = "write"},
     {.name = "create", .scope = SCOPE_NEW_KEY, .permission = "write"},
     {.name = "delete", .scope = SCOPE_KEY, .permission = "write"},
     {.name = "delete_range", .scope = SCOPE_RANGE, .permission = "write"},
@@ -341,7 +353,7 @@ bool kv_has_permission_rule(struct bytes name)
 static enum err check_operation(const struct check *c, struct bytes name, struct bytes encoded)
 {
     size_t i = find_operation(name);
-    if (i == OPERATIONS) {
+    if (i == OPERATIONS || (bytes_is(name, "add") && !has_add_rule(c))) {
         return deny(c, "no permission rule exists for this kv command");
     }
     struct arguments a;

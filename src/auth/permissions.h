@@ -24,6 +24,8 @@ extern const struct permission_info {
 
 /* From this cluster version on, users may renew a list of leases. */
 enum { AUTH_LEASE_IDS_CLUSTER_VERSION = 6 };
+/* From this cluster version on, the key-value store has the command "add". */
+enum { AUTH_KV_ADD_CLUSTER_VERSION = 8 };
 
 struct user {
     struct bytes name;        /* Empty for anonymous users. */

@@ -30,7 +30,10 @@ enum {
     LIST_MAX = 1000,
     LIST_BYTES_MAX = 1 << 20,
     COUNT_MAX = 10000,
+    TTL_MIN_MS = 100,
+    ADD_VERSION = 6, /* first version of kv.sm.lua with "add" */
 };
+#define TTL_MAX_MS INT64_C(9000000000000) /* as in kv.sm.lua */
 
 bool machine_kv_is_builtin(struct bytes source)
 {
@@ -41,6 +44,8 @@ bool machine_kv_is_builtin(struct bytes source)
         "01d966aa3d0d81aaf97c960efcfa63dac10a1739b78763b9e252c25d9c420cec",
         /* version 4, releases 0.8 to 0.10 */
         "a8313132e779111fcc5525b433bf4066ece4bc89a2ec77c17225d08d2032cb8d",
+        /* version 5, release 0.11 */
+        "d2afa38fe3180c7d6ac75babb1a4c5aac8874b6eb2c712480c6e1b3637e8be0c",
     };
     if (bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"))) {
         return true;
@@ -64,6 +69,8 @@ enum field {
     FIELD_IF_VERSION = 8,
     FIELD_OP = 16,
     FIELD_RESERVE = 32, /* ignored if the write fits within the quota */
+    FIELD_AMOUNT = 64,
+    FIELD_TTL = 128,
 };
 
 struct arguments {
@@ -71,6 +78,7 @@ struct arguments {
     struct bytes key, prefix, op;
     struct bytes value; /* raw MessagePack */
     uint64_t if_version;
+    int64_t amount, ttl_ms;
 };
 
 /* Returns the enum field with this name, or 0. */
@@ -79,9 +87,14 @@ static unsigned lookup_field(struct bytes name)
     static const struct {
         const char *name;
         enum field field;
-    } fields[] = {{"key", FIELD_KEY},       {"value", FIELD_VALUE},
-                  {"op", FIELD_OP},         {"if_version", FIELD_IF_VERSION},
-                  {"prefix", FIELD_PREFIX}, {"reserve", FIELD_RESERVE}};
+    } fields[] = {{"key", FIELD_KEY},
+                  {"value", FIELD_VALUE},
+                  {"amount", FIELD_AMOUNT},
+                  {"op", FIELD_OP},
+                  {"if_version", FIELD_IF_VERSION},
+                  {"prefix", FIELD_PREFIX},
+                  {"reserve", FIELD_RESERVE},
+                  {"ttl_ms", FIELD_TTL}};
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++) {
         if (bytes_is(name, fields[i].name)) {
             return fields[i].field;
@@ -120,6 +133,12 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             break;
         case FIELD_VALUE:
             a->value = read_raw(r);
+            break;
+        case FIELD_AMOUNT:
+            a->amount = read_i64(r);
+            break;
+        case FIELD_TTL:
+            a->ttl_ms = read_i64(r);
             break;
         }
     }
@@ -200,6 +219,7 @@ bool machine_kv_read_record(struct bytes stored, struct kv_record *out)
     out->changes = read_u64(&r);
     out->lease = 0;
     out->ttl_ms = 0;
+    out->lifetime.data = r.at;
     const enum wire_type lifetime = reader_peek(&r);
     if (lifetime == WIRE_BOOL) {
         read_bool(&r);
@@ -210,6 +230,7 @@ bool machine_kv_read_record(struct bytes stored, struct kv_record *out)
     } else {
         out->lease = read_i64(&r);
     }
+    out->lifetime.size = (size_t)(r.at - out->lifetime.data);
     out->value = bytes_of(r.at, reader_left(&r));
     return r.err == ERR_OK;
 }
@@ -274,10 +295,8 @@ static bool mark_changed(struct kv_context *ctx, struct bytes key)
     return true;
 }
 
-/* Writes a record. old is the current record, which must not be temporary. Returns false if Lua must
- * handle the value, or if the write might exceed the quota. */
-static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
-                struct bytes value)
+/* Begins the record that replaces old, and keeps its lifetime. The caller must append the value. */
+static struct buffer *begin_record(struct kv_context *ctx, const struct kv_record *old)
 {
     struct buffer *record = &ctx->kv->record;
     buffer_clear(record);
@@ -286,15 +305,31 @@ static bool put(struct kv_context *ctx, struct bytes path, const struct kv_recor
     write_u64(record, index);
     write_u64(record, old->version != 0 ? old->created : index);
     write_u64(record, old->changes + 1);
-    write_bool(record, false); /* neither a lease nor a TTL */
-    if (!write_value(value, record)) {
-        return false;
+    if (machine_kv_is_temporary(old)) {
+        write_raw(record, old->lifetime);
+    } else {
+        write_bool(record, false);
     }
+    return record;
+}
+
+/* Returns false if the write might exceed the quota. */
+static bool store_record(struct kv_context *ctx, struct bytes path, const struct buffer *record)
+{
     uint64_t growth_bytes_max = path.size + record->size + STATE_ENTRY_OVERHEAD_BYTES;
     if (state_charged_bytes(ctx->call->state) + growth_bytes_max > ctx->call->limit_bytes) {
         return false;
     }
     return state_set(ctx->call->state, path, buffer_bytes(record)) == ERR_OK;
+}
+
+/* Replaces old, which must not be temporary. Returns false if Lua must handle the value, or if the
+ * write might exceed the quota. */
+static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
+                struct bytes value)
+{
+    struct buffer *record = begin_record(ctx, old);
+    return write_value(value, record) && store_record(ctx, path, record);
 }
 
 /* Returns true if the if_version condition is absent or satisfied. */
@@ -342,6 +377,49 @@ static bool set(struct kv_context *ctx, const struct arguments *a)
     }
     write_map(ctx->result, 2);
     write_u64_field(ctx->result, "index", ctx->call->index);
+    write_u64_field(ctx->result, "version", ctx->call->index);
+    return true;
+}
+
+/* Returns false if the value is not an integer, or if the sum overflows. */
+static bool compute_sum(const struct kv_record *old, int64_t amount, int64_t *out)
+{
+    struct reader r = reader_of(old->value);
+    const int64_t count = old->version != 0 ? read_i64(&r) : 0;
+    return r.err == ERR_OK && !__builtin_add_overflow(count, amount, out);
+}
+
+/* Returns true if "add" neither sets a deadline nor rejects its ttl_ms. */
+static bool keeps_lifetime(const struct arguments *a, const struct kv_record *old)
+{
+    if ((a->given & FIELD_TTL) == 0) {
+        return true;
+    }
+    return machine_kv_is_temporary(old) && a->ttl_ms >= TTL_MIN_MS && a->ttl_ms <= TTL_MAX_MS;
+}
+
+static bool add(struct kv_context *ctx, const struct arguments *a)
+{
+    if (ctx->call->version < ADD_VERSION ||
+        !has_only(a, FIELD_KEY | FIELD_AMOUNT, FIELD_TTL | FIELD_OP | FIELD_RESERVE)) {
+        return false;
+    }
+    struct bytes path = record_path(ctx, a->key);
+    struct kv_record old;
+    int64_t sum;
+    if (!find_record(ctx, path, &old) || !keeps_lifetime(a, &old) ||
+        !compute_sum(&old, a->amount, &sum) || !mark_changed(ctx, a->key)) {
+        return false;
+    }
+    struct buffer *record = begin_record(ctx, &old);
+    write_i64(record, sum);
+    if (!store_record(ctx, path, record)) {
+        return false;
+    }
+    write_map(ctx->result, 3);
+    write_u64_field(ctx->result, "index", ctx->call->index);
+    write_text(ctx->result, "value");
+    write_i64(ctx->result, sum);
     write_u64_field(ctx->result, "version", ctx->call->index);
     return true;
 }
@@ -429,7 +507,8 @@ static operation_fn lookup_operation(struct bytes name)
     static const struct {
         const char *name;
         operation_fn run;
-    } operations[] = {{"set", set}, {"get", get}, {"delete", delete_key}, {"create", create}};
+    } operations[] = {
+        {"set", set}, {"add", add}, {"get", get}, {"delete", delete_key}, {"create", create}};
     for (size_t i = 0; i < sizeof operations / sizeof *operations; i++) {
         if (bytes_is(name, operations[i].name)) {
             return operations[i].run;

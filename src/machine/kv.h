@@ -1,8 +1,8 @@
-/* C fast path for the built-in kv state machine: get, list, set, create, delete, transactions and
- * combined lease renewals.
+/* C fast path for the built-in kv state machine: get, list, set, add, create, delete, transactions
+ * and combined lease renewals.
  *
  * lua/moonkeeper/machines/kv.sm.lua is the reference implementation. The fast path handles only
- * simple successful cases. For anything else (unknown arguments, expiring keys, failed conditions),
+ * simple successful cases. For anything else (unknown arguments, new deadlines, failed conditions),
  * it leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
  * test_machine_kv checks that both produce identical results and states.
  *
@@ -56,7 +56,8 @@ bool machine_kv_has_bound_lease(struct state *state, const char *hash);
 
 /* Decoded st.keys[key]; zeroed if the key does not exist. */
 struct kv_record {
-    struct bytes value; /* MessagePack, borrowed from the stored record */
+    struct bytes value;    /* MessagePack, borrowed from the stored record */
+    struct bytes lifetime; /* MessagePack of the lease or the deadline, also borrowed */
     uint64_t version, created, changes;
     int64_t lease;   /* 0 if the key has none */
     uint64_t ttl_ms; /* 0 if the key has none */

@@ -221,7 +221,7 @@ uint32_t test_history_begin(struct test_history *h, const char *method, struct b
         return TEST_HISTORY_NONE;
     }
     if (is_command(&request, "txn") || is_command(&request, "create") ||
-        is_command(&request, "delete_range")) {
+        is_command(&request, "add") || is_command(&request, "delete_range")) {
         exclude_affected_keys(h, request.args);
         return TEST_HISTORY_NONE;
     }

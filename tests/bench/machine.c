@@ -68,6 +68,16 @@ static void build_set(struct bench *b, struct buffer *out, uint32_t number, bool
     }
 }
 
+/* Builds an "add" of 1, or a "set" of an integer for comparison. */
+static void build_count(struct buffer *out, uint32_t number, bool adds)
+{
+    write_array(out, 2);
+    write_text(out, adds ? "add" : "set");
+    write_map(out, 2);
+    write_key(out, number);
+    write_u64_field(out, adds ? "amount" : "value", 1);
+}
+
 static void build_key(struct buffer *out, const char *command, uint32_t number)
 {
     if (command != NULL) {
@@ -102,20 +112,28 @@ static enum err query(struct bench *b, const struct buffer *payload, struct errm
     return machines_query(b->machines, &q, &b->result, errmsg);
 }
 
-enum operation { SET_NEW, SET, CONFLICT, GET, DELETE, OPERATIONS };
-static const char *const names[OPERATIONS] = {"set, new key", "set", "set, conflict", "get",
-                                              "delete"};
+enum operation { SET_NEW, SET, CONFLICT, GET, DELETE, ADD_NEW, SET_INTEGER, ADD, OPERATIONS };
+static const char *const names[OPERATIONS] = {
+    "set, new key", "set", "set, conflict", "get", "delete", "add, new key", "set, integer", "add"};
+
+/* Returns true if the operation visits each key once, instead of random keys. */
+static bool is_sequential(enum operation operation)
+{
+    return operation == SET_NEW || operation == DELETE || operation == ADD_NEW;
+}
 
 /* Runs the batch starting at command number `first`. Returns the mean time in nanoseconds. */
 static double time_batch(struct bench *b, enum operation operation, uint32_t first)
 {
-    bool by_number = operation == SET_NEW || operation == DELETE;
+    bool by_number = is_sequential(operation);
     for (uint32_t i = 0; i < BATCH; i++) {
         uint32_t number = by_number ? first + i : (uint32_t)rng_range(&b->rng, 0, b->keys);
         struct buffer *out = &b->payloads[i];
         buffer_clear(out);
         if (operation == GET || operation == DELETE) {
             build_key(out, operation == GET ? NULL : "delete", number);
+        } else if (operation >= ADD_NEW) {
+            build_count(out, number, operation != SET_INTEGER);
         } else {
             build_set(b, out, number, operation == CONFLICT);
         }
@@ -143,7 +161,7 @@ static int compare(const void *a, const void *b)
 static void measure(struct bench *b, enum operation operation)
 {
     static double batches[BATCHES_MAX];
-    bool by_number = operation == SET_NEW || operation == DELETE;
+    bool by_number = is_sequential(operation);
     uint32_t count = by_number && b->keys / BATCH < BATCHES_MAX ? b->keys / BATCH : BATCHES_MAX;
     for (uint32_t i = 0; i < count; i++) {
         batches[i] = time_batch(b, operation, i * BATCH);

@@ -32,6 +32,7 @@ local set_options = extend(
   write_options,
   { lease = true, ttl_ms = "number", keep_lease = "boolean", reserve = "boolean" }
 )
+local add_options = extend(options.propose, { ttl_ms = "number", reserve = "boolean" })
 local create_options =
   extend(options.propose, { lease = true, ttl_ms = "number", reserve = "boolean" })
 local delete_range_options = extend(options.propose, { previous = "boolean", limit = "number" })
@@ -165,6 +166,22 @@ function kv.set(key, value, opts)
   local args = { key = key, value = value, reserve = default_reserve() }
   local request_opts = distribute_options(opts, args)
   return drop_null_previous(raft.propose("kv", "set", args, request_opts))
+end
+
+-- Adds an integer to a key. Returns the sum, or nil and an error.
+function kv.add(key, amount, opts)
+  check_key(key)
+  if type(amount) ~= "number" then
+    error("add(key, amount): amount must be an integer, got " .. type(amount), 2)
+  end
+  names.check_options(opts, add_options, 2)
+  local args = { key = key, amount = amount, reserve = default_reserve() }
+  local request_opts = distribute_options(opts, args)
+  local result, err = raft.propose("kv", "add", args, request_opts)
+  if not result then
+    return nil, err
+  end
+  return result.value
 end
 
 -- Deletes a key. Returns the result of the command, or nil and an error. opts.previous is as in

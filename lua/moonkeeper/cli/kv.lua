@@ -50,7 +50,7 @@ local function get(args, flags)
   end
 end
 
--- ---- set, delete --------------------------------------------------------------------------------
+-- ---- set, add, delete ---------------------------------------------------------------------------
 
 -- Returns the arguments and options of a command that changes a key. A lock's fencing token is
 -- passed as an argument, and a leadership token is passed as an option.
@@ -94,13 +94,18 @@ local function read_value(argument, is_json)
   return value
 end
 
+local function read_ttl_ms(flags)
+  local ttl_ms = flags.ttl and cli.duration("ttl", flags.ttl)
+  if ttl_ms and ttl_ms < TTL_MIN_MS then
+    cli.usage_error(("--ttl must be at least %dms; omit it for a permanent key"):format(TTL_MIN_MS))
+  end
+  return ttl_ms
+end
+
 local function set(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
-  change.ttl_ms = flags.ttl and cli.duration("ttl", flags.ttl)
-  if change.ttl_ms and change.ttl_ms < TTL_MIN_MS then
-    cli.usage_error(("--ttl must be at least %dms; omit it for a permanent key"):format(TTL_MIN_MS))
-  end
+  change.ttl_ms = read_ttl_ms(flags)
   change.value = read_value(args[2], flags.json)
   -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is
   -- still written, because a write also checks the fence and notifies the watchers.
@@ -110,6 +115,18 @@ local function set(args, flags)
   local result = cli.decode(cli.check(cli.request_machine("propose", "kv", "set", change, options)))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
+end
+
+local function add(args, flags)
+  local change, options = prepare_change(args[1], flags)
+  change.amount = args[2]:find "^[+-]?%d+$" and tonumber(args[2])
+  if math.type(change.amount) ~= "integer" then -- A number beyond 64 bits becomes a float.
+    cli.usage_error(('invalid AMOUNT "%s": must be a 64-bit integer'):format(cli.escape(args[2])))
+  end
+  change.ttl_ms = read_ttl_ms(flags)
+  local result = cli.decode(cli.call_machine("propose", "kv", "add", change, options))
+  result.changed = true
+  cli.confirm(result, "%d", result.value)
 end
 
 -- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events
@@ -458,7 +475,7 @@ local function history(args)
 end
 
 return {
-  synopsis = "kv get|set|delete|list|watch|history|restore|export|import ...",
+  synopsis = "kv get|set|add|delete|list|watch|history|restore|export|import ...",
   about = "Access the built-in key-value store.",
   {
     name = "get",
@@ -487,6 +504,23 @@ return {
         "ttl",
         "DURATION",
         "delete KEY after this time, such as 30s or 2h; without it, KEY becomes permanent",
+      },
+    },
+  },
+  {
+    name = "add",
+    arguments = "KEY AMOUNT",
+    min = 2,
+    run = add,
+    summary = "add an integer to a value and print the sum",
+    about = "Add AMOUNT to KEY atomically, and print the sum. A missing key counts as 0. Put -- before "
+      .. "a negative AMOUNT. Exits with status 6 if the --fence check fails.",
+    flags = {
+      FENCE_FLAG,
+      {
+        "ttl",
+        "DURATION",
+        "delete KEY after this time, unless it has a deadline or a lease already",
       },
     },
   },

@@ -44,6 +44,7 @@ local LIST_BYTES_MAX = 1 << 20
 local COUNT_MAX = 10000 -- keys counted per query
 local DELETE_MAX = 1000 -- keys deleted per command
 local TXN_MAX = 128 -- operations, including those in nested transactions
+local DECIMAL_BYTES_MAX = 18 -- Text of this length cannot overflow an integer.
 local TTL_MIN_MS = 100
 local TTL_MAX_MS = 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
@@ -901,6 +902,56 @@ local function set(st, args, meta, changed)
   return reply
 end
 
+-- Converts a whole float, such as 3600e3, to an integer. Returns any other value unchanged.
+local function normalize_integer(value)
+  return math_type(value) == "float" and math.tointeger(value) or value
+end
+
+-- Returns the integer that a record counts as. `moonkeeper kv set` and etcd clients write text.
+local function read_counter(record)
+  if not record then
+    return 0
+  end
+  local value = record[VALUE]
+  if type(value) == "string" and #value <= DECIMAL_BYTES_MAX and value:find("^%-?%d+$") then
+    return tonumber(value)
+  elseif math_type(value) ~= "integer" then
+    reject("cannot add to the key: its value is not an integer")
+  end
+  return value
+end
+
+-- { key =, amount =, ... }: adds an integer to a key, which counts as 0 if it is missing. The reply has
+-- the sum in `value`. `ttl_ms` applies only if the key has neither a deadline nor a lease.
+local function add(st, args, meta, changed)
+  only(args, "key amount ttl_ms fence reserve")
+  select_quota(args, meta)
+  local key = args.key
+  local amount = normalize_integer(args.amount)
+  local ttl_ms = normalize_integer(args.ttl_ms)
+  check_key(key)
+  if math_type(amount) ~= "integer" then
+    reject("amount must be an integer")
+  end
+  if ttl_ms ~= nil then
+    check_ttl(ttl_ms)
+  end
+  local old = st.keys[key]
+  local count = read_counter(old)
+  local sum = count + amount
+  if (sum < count) ~= (amount < 0) then -- The addition has wrapped around.
+    reject("cannot add to the key: the sum does not fit in 64 bits")
+  end
+  local write = { value = sum, fence = args.fence }
+  if old and old[LIFETIME] then
+    write.keep_lease = true
+  else
+    write.ttl_ms = ttl_ms
+  end
+  put_key(st, key, old, write, meta, changed)
+  return { value = sum, version = meta.index, index = meta.index }
+end
+
 -- Administrators and scripts can acquire locks even when the quota is exhausted. To allow this, one
 -- small ticket per lease can use the quota reserve.
 local function is_reserve_ticket(st, args, meta)
@@ -1271,6 +1322,7 @@ end
 local ALL_OPS = {
   run = {
     set = set,
+    add = add,
     create = create,
     delete = delete,
     delete_range = delete_range,
@@ -1278,7 +1330,7 @@ local ALL_OPS = {
     list = list_complete,
     abort = abort,
   },
-  names = "set, create, delete, delete_range, get, list, abort or txn",
+  names = "set, add, create, delete, delete_range, get, list, abort or txn",
 }
 local READ_OPS = {
   run = { get = get, list = list_complete, abort = abort },
@@ -1400,10 +1452,11 @@ end
 
 return {
   name = "kv",
-  version = 5,
+  version = 6,
   init = init,
   apply = {
     set = set,
+    add = add,
     create = create,
     delete = delete,
     delete_range = delete_range,

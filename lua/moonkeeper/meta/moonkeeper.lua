@@ -437,6 +437,10 @@ function mk.raft.snapshot(ms) end
 ---@field keep_lease boolean? Retain the key's current lease or deadline.
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 
+---@class mk.KvAddOptions: mk.ProposeOptions
+---@field ttl_ms integer? Time after which the key [expires](#keys-that-expire), unless it has a deadline or a lease already.
+---@field reserve boolean? As in `mk.kv.set`.
+
 ---@class mk.KvCreateOptions: mk.ProposeOptions
 ---@field ttl_ms integer? Time after which the key [expires](#keys-that-expire).
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
@@ -541,6 +545,13 @@ function mk.kv.get(key, opts) end
 ---@param opts mk.KvSetOptions?
 ---@return {version: integer, index: integer, previous: mk.KvRecord?}? set, mk.Error? err
 function mk.kv.set(key, value, opts) end
+-- Adds an integer to a key and returns the sum. A missing key counts as 0, and decimal text as its number. Any other value, or a sum beyond 64 bits, is `rejected`.
+---@async
+---@param key string
+---@param amount integer
+---@param opts mk.KvAddOptions?
+---@return integer? sum, mk.Error? err
+function mk.kv.add(key, amount, opts) end
 -- Deletes a key. A missing key is not an error.
 ---@async
 ---@param key string
@@ -615,7 +626,7 @@ function mk.kv.subscribe(name, prefix, fn, opts) end
 ---@param reason any shown by `moonkeeper status`
 ---@return table retry
 function mk.kv.retry(reason) end
--- Runs a list of operations atomically. Each operation has an `op` field ("set", "create", "delete",
+-- Runs a list of operations atomically. Each operation has an `op` field ("set", "add", "create", "delete",
 -- "delete_range", "get", "list", "abort" or "txn") and the arguments of that operation. A
 -- transaction can modify each key only once. If a "list" exceeds 1,000 keys or 1 MiB, the
 -- transaction fails with `too_large`. An "abort" rejects the transaction with the given `message`.

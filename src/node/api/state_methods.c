@@ -130,7 +130,10 @@ static void propose_as_write(const struct call *c, const struct machine_request 
     const struct entry_origin origin = {
         .fence = o->fence, .fence_key = o->fence_key, .user = user->name, .is_admin = is_admin};
     struct errmsg errmsg = {""};
-    enum err err = fence_check_proposal(c->n, &origin, c->caller->user, &errmsg);
+    enum err err = proposals_check_kv_command(c->n, q, &errmsg);
+    if (err == ERR_OK) {
+        err = fence_check_proposal(c->n, &origin, c->caller->user, &errmsg);
+    }
     if (err != ERR_OK) {
         call_reply_status(c, err, errmsg.text);
         return;

@@ -6,6 +6,8 @@
 #include "base/assert.h"
 #include "base/lifecycle.h"
 #include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/view.h"
 
 enum { NEW_LOG_ENTRIES_MAX = 2 }; /* The initial membership and the first leader's no-op. */
 
@@ -118,4 +120,46 @@ bool proposals_is_installing_kv(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
     return p->kv == KV_UNDECIDED || (proposals_is_kv_new(n) && is_kv_entry_pending(n));
+}
+
+/* ---- commands that need the upgrade ---------------------------------------------------------- */
+
+/* Returns true if a branch of a transaction contains "add". The search is bounded, because the state
+ * machine rejects whatever it misses. */
+static bool has_add(struct bytes txn, unsigned levels_left)
+{
+    static const char *const branches[] = {"ops", "otherwise"};
+    for (size_t i = 0; i < sizeof branches / sizeof *branches; i++) {
+        struct reader r = reader_of(view_get(txn, branches[i]));
+        for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
+            const struct bytes op = read_raw(&r);
+            char name[8];
+            view_text(op, "op", name, sizeof name);
+            if (strcmp(name, "add") == 0) {
+                return true;
+            }
+            if (strcmp(name, "txn") == 0 && levels_left > 0 && has_add(op, levels_left - 1)) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+enum err proposals_check_kv_command(const struct node *n, const struct machine_request *q,
+                                    struct errmsg *errmsg)
+{
+    enum { NESTED_LEVELS_MAX = 3 };
+    /* A node that has not caught up does not know the cluster version yet. */
+    const uint32_t version = n->catch_up.done ? n->cluster_version.current : 0;
+    if (version == 0 || version >= AUTH_KV_ADD_CLUSTER_VERSION || !bytes_is(q->machine, "kv")) {
+        return ERR_OK;
+    }
+    if (bytes_is(q->name, "add") ||
+        (bytes_is(q->name, "txn") && has_add(q->args, NESTED_LEVELS_MAX))) {
+        return err_format(errmsg, ERR_VERSION,
+                          "cannot add to a key until all nodes are upgraded; moonkeeper status "
+                          "shows their releases");
+    }
+    return ERR_OK;
 }

@@ -203,6 +203,9 @@ bool proposals_is_kv_new(const struct node *n);
 /* Returns true while the first leader is still installing the kv state machine. Reads must wait
  * until the installation is complete. */
 bool proposals_is_installing_kv(const struct node *n);
+/* Errors: VERSION if the command needs a kv that is installed only once all members are upgraded. */
+enum err proposals_check_kv_command(const struct node *n, const struct machine_request *q,
+                                    struct errmsg *errmsg);
 
 /* pending.c */
 /* Assigns the session's next sequence number to x. */

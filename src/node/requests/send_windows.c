@@ -46,7 +46,7 @@ static bool has_predictable_cost(const struct machine_request *q)
     if (bytes_is(q->name, "set")) {
         return view_get(q->args, "keep_value").size == 0; /* That option copies the old value. */
     }
-    return bytes_is(q->name, "create") || bytes_is(q->name, "delete") ||
+    return bytes_is(q->name, "add") || bytes_is(q->name, "create") || bytes_is(q->name, "delete") ||
            bytes_is(q->name, "lease_grant") || bytes_is(q->name, "lease_keep");
 }
 

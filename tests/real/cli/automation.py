@@ -97,6 +97,7 @@ reads machines list
 reads quota show
 sets kv set a 1
 sets kv set a '{"b":[1],"a":null}' --json
+acts kv add n 1
 reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'

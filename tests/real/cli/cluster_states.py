@@ -135,6 +135,7 @@ node snapshot status | .
 CHANGES = """
 invite
 kv set order/1 due
+kv add visits 1
 kv delete order/1
 kv restore order/1 --backup saved
 kv import order/ keys.json

@@ -67,7 +67,10 @@ end)
 
 t.it("a waiter that was paused beyond its lease queues again", function()
   local c <close>, node = start()
-  t.ok(c:leader():eval "return mk.task.spawn(mk.lock.with, 'l', function() mk.task.sleep(2000) end) and 1")
+  t.ok(
+    c:leader()
+      :eval "return mk.task.spawn(mk.lock.with, 'l', function() mk.task.sleep(2000) end) and 1"
+  )
   c:run_for(500)
   t.ok(node:eval "return request('l', { ttl_ms = 2000 })")
   c:run_for(500)
@@ -84,12 +87,16 @@ t.it("a request fails for an error that is no outage", function()
 end)
 
 t.it("a request in an election hook fails once the node has stopped leading", function()
-  local c <close> = app.start([[
+  local c <close> = app.start(
+    [[
     mk.on("leader_elected", function()
       mk.task.sleep(1000)
       local _, err = mk.lock.with("l", function() end)
       note(mk.info().id .. (err and " failed" or " succeeded"))
-    end, { timeout_ms = 60000 })]], nil, 3)
+    end, { timeout_ms = 60000 })]],
+    nil,
+    3
+  )
   local id = c:wait_leader().id
   c:isolate(id)
   c:run_for(8000)
@@ -97,10 +104,14 @@ t.it("a request in an election hook fails once the node has stopped leading", fu
 end)
 
 t.it("a request fails at a shutdown", function()
-  local c <close> = app.start([[
+  local c <close> = app.start(
+    [[
     mk.on("shutdown", function()
       note(select(2, mk.lock.with("l", function() end)) ~= nil)
-    end, { timeout_ms = 60000 })]], nil, 3)
+    end, { timeout_ms = 60000 })]],
+    nil,
+    3
+  )
   local id = c:wait_leader().id % 3 + 1
   c:isolate(id)
   local start_ms = c:now_ms()

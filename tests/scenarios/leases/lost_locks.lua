@@ -17,17 +17,20 @@ for name, loss in pairs(LOSSES) do
     c:start()
     -- The lock is not renewed, because the task that has acquired it ends.
     t.ok(c:wait_leader():eval "lock = mk.lock.acquire('job', { ttl_ms = 3000 }) return lock ~= nil")
-    t.eq({ c:node(1):eval(loss .. [[
+    t.eq({
+      c:node(1):eval(loss .. [[
       local is_released, err = lock:release()
       return is_released or err.code, lock:release(), mk.kv.count "lock/", mk.lease.get(lock.lease.id)
-    ]]) }, { "fenced", true, 0 })
+    ]]),
+    }, { "fenced", true, 0 })
   end)
 end
 
 t.it("a lock that was held until its release can be released again later", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
-  t.eq({ c:wait_leader():eval [[
+  t.eq({
+    c:wait_leader():eval [[
     local lock = assert(mk.lock.acquire("job", { ttl_ms = 1000 }))
     local first = lock:release()
     local closed
@@ -37,5 +40,6 @@ t.it("a lock that was held until its release can be released again later", funct
     end
     mk.task.sleep(3000)
     return first, lock:release(), closed:release()
-  ]] }, { true, true, true })
+  ]],
+  }, { true, true, true })
 end)

@@ -33,6 +33,36 @@ local function check(name, text)
 end
 
 check(
+  "counters",
+  [=[
+> add { key = "n", amount = 2 }
+{value=2 version=1}
+> add { key = "n", amount = -5e0, ttl_ms = 3600e3 }
+{value=-3 version=2}
+> add { key = "n", amount = 0, ttl_ms = 5000 }
+{value=-3 version=3}
+> query get { key = "n" }
+{changes=3 created=1 remaining_ms=3599 ttl_ms=3600000 value=-3 version=3}
+> set { key = "n", value = "-010" }
+{version=4}
+> add { key = "n", amount = 1 }
+{value=-9 version=5}
+> add { key = "n", amount = 1 << 63 }
+rejected: cannot add to the key: the sum does not fit in 64 bits
+> add { key = "n", amount = 0.5 }
+rejected: amount must be an integer
+> add { key = "n", amount = "1" }
+rejected: amount must be an integer
+> add { key = "n" }
+rejected: amount must be an integer
+> add { key = "n", amount = 1, ttl_ms = 1 }
+rejected: ttl_ms must be an integer from 100 to 9000000000000
+> txn { ops = { { op = "add", key = "n", amount = 1 }, { op = "add", key = "n", amount = 1 } } }
+rejected: cannot modify key 'n' twice in one transaction
+]=]
+)
+
+check(
   "keys",
   [=[
 > set { key = "a", value = 1, previous = true }
@@ -325,7 +355,7 @@ rejected: ops must be a list of operations
 > txn { ops = {}, typo = 1 }
 rejected: unknown argument 'typo'; expected: compare ops otherwise
 > txn { ops = { 7 } }
-rejected: operation 1 must have op = set, create, delete, delete_range, get, list, abort or txn
+rejected: operation 1 must have op = set, add, create, delete, delete_range, get, list, abort or txn
 > query txn { ops = { { op = "delete", key = "a" } } }
 rejected: operation 1 must have op = get, list, abort or txn (queries are read-only)
 > txn { ops = { { op = "abort" } } }

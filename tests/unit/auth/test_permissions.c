@@ -121,6 +121,31 @@ static void keys_of_timers_require_programs(void **state)
     assert_true(user_has_permission(&committed, "write", bytes_of_string(key)));
 }
 
+/* A node of release 0.11 denies the command when it applies it, and all nodes must agree. */
+static void committed_add_needs_write_and_cluster_version_8(void **state)
+{
+    (void)state;
+    struct user user = {.name = bytes_of_string("ann"),
+                        .permissions = bytes_of_string("\x91\xa5write"),
+                        .cluster_version = 7};
+    struct buffer args = {0};
+    write_map(&args, 2);
+    write_text_field(&args, "key", "n");
+    write_u64_field(&args, "amount", 1);
+    const struct machine_request add = {.machine = bytes_of_string("kv"),
+                                        .name = bytes_of_string("add"),
+                                        .args = buffer_bytes(&args)};
+    struct errmsg errmsg = {""};
+    assert_int_equal(user_authorize(&user, &add, &errmsg), ERR_OK);
+    user.is_applying = true;
+    assert_int_equal(user_authorize(&user, &add, &errmsg), ERR_DENIED);
+    user.cluster_version = 8;
+    assert_int_equal(user_authorize(&user, &add, &errmsg), ERR_OK);
+    user.permissions = bytes_of_string("\x91\xa7write a");
+    assert_int_equal(user_authorize(&user, &add, &errmsg), ERR_DENIED);
+    buffer_close(&args);
+}
+
 static const char *denial_message(const struct user *user, const char *word, const char *argument)
 {
     static struct errmsg errmsg;
@@ -203,6 +228,7 @@ int main(void)
         cmocka_unit_test(singleton_keys_require_programs),
         cmocka_unit_test(locks_of_tasks_require_programs),
         cmocka_unit_test(keys_of_timers_require_programs),
+        cmocka_unit_test(committed_add_needs_write_and_cluster_version_8),
         cmocka_unit_test(denial_names_required_permission),
         cmocka_unit_test(invalid_permission_is_reported),
         cmocka_unit_test(token_is_identified_by_its_secret),

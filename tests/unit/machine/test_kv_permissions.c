@@ -44,8 +44,8 @@ static void generate_map(struct rng *rng, const char *op, uint32_t depth, struct
 
 static void generate_list(struct rng *rng, bool compares, uint32_t depth, struct buffer *out)
 {
-    static const char *const ops[] = {"set",    "delete",       "get", "list",
-                                      "create", "delete_range", "txn"};
+    static const char *const ops[] = {"set",  "add",    "delete",       "get",
+                                      "list", "create", "delete_range", "txn"};
     uint32_t count = random_below(rng, 3);
     if (random_below(rng, 30) == 0) { /* Lua also treats this map as a list. */
         write_map(out, 1);
@@ -55,7 +55,7 @@ static void generate_list(struct rng *rng, bool compares, uint32_t depth, struct
         write_array(out, count);
     }
     for (uint32_t i = 0; i < count; i++) {
-        generate_map(rng, compares ? "=" : ops[random_below(rng, depth > 2 ? 6 : 7)], depth + 1,
+        generate_map(rng, compares ? "=" : ops[random_below(rng, depth > 2 ? 7 : 8)], depth + 1,
                      out);
     }
 }
@@ -70,7 +70,8 @@ static void generate_field(struct rng *rng, const char *name, uint32_t depth, st
         write_map(out, 2);
         write_text_field(out, "name", random_below(rng, 2) == 0 ? "a" : "b");
         write_u64_field(out, "token", 1 + random_below(rng, 3));
-    } else if (strcmp(name, "version") == 0 || strcmp(name, "limit") == 0) {
+    } else if (strcmp(name, "version") == 0 || strcmp(name, "limit") == 0 ||
+               strcmp(name, "amount") == 0) {
         write_u64(out, random_below(rng, 3));
     } else if (strcmp(name, "previous") == 0) {
         write_bool(out, true);
@@ -85,14 +86,15 @@ static void generate_map(struct rng *rng, const char *op, uint32_t depth, struct
     static const struct {
         const char *name, *of; /* Field name and the operations that accept it. */
     } fields[] = {
-        {"key", "set delete get ="},
+        {"key", "set add delete get ="},
         {"prefix", "create list delete_range ="},
         {"from", "list delete_range"},
         {"to", "list delete_range"},
         {"after", "list"},
         {"value", "set create"},
         {"previous", "set delete"},
-        {"fence", "set delete"},
+        {"fence", "set add delete"},
+        {"amount", "add"},
         {"ops", "txn"},
         {"otherwise", "txn"},
         {"compare", "txn"},
@@ -168,7 +170,8 @@ static void fill(struct host *h, const char *const *keys, size_t count, const ch
  * the user may read those keys. */
 static void run_random_commands(const char *const *given, size_t count, bool can_read)
 {
-    static const char *const names[] = {"set", "delete", "create", "delete_range", "txn", "txn"};
+    static const char *const names[] = {"set",          "add", "delete", "create",
+                                        "delete_range", "txn", "txn"};
     struct host *h = host_new();
     struct buffer permissions = {0}, args = {0}, before = {0}, after = {0};
     struct rng rng;

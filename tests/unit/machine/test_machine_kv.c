@@ -2,6 +2,7 @@
  * ones, must produce the same replies and states. To run more seeds, pass FIRST_SEED SEEDS. */
 #include "machine_fixture.h"
 
+#include "base/match.h"
 #include "base/rng.h"
 #include "lua/json.h"
 #include "wire/view.h"
@@ -117,6 +118,23 @@ static void generate_value(struct rng *rng, struct buffer *out, uint32_t depth)
     }
 }
 
+/* Generates mostly integers, including ones whose sum overflows, and their look-alikes. */
+static void generate_number(struct rng *rng, struct buffer *out)
+{
+    static const char *const texts[] = {"7",   "-07", "999999999999999999", "1000000000000000000",
+                                        "1.0", "0x1"};
+    static const int64_t extremes[] = {INT64_MAX, INT64_MIN, INT64_MAX - 100, INT64_MIN + 100};
+    if (chance(rng, 5)) {
+        generate_value(rng, out, 4);
+    } else if (chance(rng, 5)) {
+        write_text(out, texts[rng_range(rng, 0, sizeof texts / sizeof *texts)]);
+    } else if (chance(rng, 10)) {
+        write_i64(out, extremes[rng_range(rng, 0, sizeof extremes / sizeof *extremes)]);
+    } else {
+        write_i64(out, (int64_t)rng_range(rng, 0, 400) - 200);
+    }
+}
+
 static void generate_version(struct rng *rng, uint64_t index, struct buffer *out)
 {
     if (chance(rng, 5)) {
@@ -133,6 +151,7 @@ struct field_spec {
 
 static void generate_field(struct rng *rng, uint64_t index, const char *name, struct buffer *out)
 {
+    static const char *const numbers[] = {"amount", "ttl_ms", "value", NULL};
     write_text(out, name);
     if (strcmp(name, "key") == 0) {
         generate_key(rng, out);
@@ -142,10 +161,12 @@ static void generate_field(struct rng *rng, uint64_t index, const char *name, st
         generate_version(rng, index, out);
     } else if (strcmp(name, "lease") == 0) {
         write_u64(out, 2 + rng_range(rng, 0, 3));
-    } else if (strcmp(name, "ttl_ms") == 0) {
+    } else if (strcmp(name, "ttl_ms") == 0 && chance(rng, 80)) {
         write_u64(out, rng_range(rng, 90, 2000));
-    } else if (strcmp(name, "value") == 0) {
+    } else if (strcmp(name, "value") == 0 && chance(rng, 50)) {
         generate_value(rng, out, 0);
+    } else if (is_one_of(bytes_of_string(name), numbers)) {
+        generate_number(rng, out);
     } else {
         write_bool(out, chance(rng, 80));
     }
@@ -158,7 +179,7 @@ static void generate_arguments(struct rng *rng, uint64_t index, const char *name
     static const struct field_spec all[] = {{"key", 98},       {"value", 98},     {"prefix", 98},
                                             {"if_version", 8}, {"lease", 4},      {"previous", 4},
                                             {"keep_value", 2}, {"keep_lease", 2}, {"reserve", 4},
-                                            {"ttl_ms", 6},     {"other", 1}};
+                                            {"ttl_ms", 6},     {"amount", 98},    {"other", 1}};
     const char *fields[16];
     uint32_t count = 0;
     bool is_create = strcmp(name, "create") == 0;
@@ -167,6 +188,7 @@ static void generate_arguments(struct rng *rng, uint64_t index, const char *name
         bool fits = strcmp(field, "key") == 0      ? !is_create
                     : strcmp(field, "prefix") == 0 ? is_create
                     : strcmp(field, "value") == 0  ? is_create || strcmp(name, "set") == 0
+                    : strcmp(field, "amount") == 0 ? strcmp(name, "add") == 0
                                                    : true;
         if (chance(rng, fits ? all[i].percent : 1)) {
             fields[count++] = field;
@@ -189,7 +211,7 @@ static void generate_arguments(struct rng *rng, uint64_t index, const char *name
 
 static void generate_transaction(struct rng *rng, uint64_t index, struct buffer *out)
 {
-    static const char *const ops[] = {"set", "set", "get", "delete", "create", "list"};
+    static const char *const ops[] = {"set", "set", "add", "get", "delete", "create", "list"};
     uint32_t count = (uint32_t)rng_range(rng, 0, 6);
     bool has_compare = chance(rng, 10);
     bool has_reserve = chance(rng, 10);
@@ -207,7 +229,7 @@ static void generate_transaction(struct rng *rng, uint64_t index, struct buffer 
     write_text(out, "ops");
     write_array(out, count);
     for (uint32_t i = 0; i < count; i++) {
-        const char *op = ops[rng_range(rng, 0, chance(rng, 10) ? 6 : 5)];
+        const char *op = ops[rng_range(rng, 0, chance(rng, 10) ? 7 : 6)];
         generate_arguments(rng, index, op, op, out);
     }
     if (has_reserve) {
@@ -217,7 +239,8 @@ static void generate_transaction(struct rng *rng, uint64_t index, struct buffer 
 
 static void generate_command(struct rng *rng, uint64_t index, struct buffer *out)
 {
-    static const char *const names[] = {"set", "set", "set", "delete", "create", "txn", "txn"};
+    static const char *const names[] = {"set",    "set",    "set", "add", "add",
+                                        "delete", "create", "txn", "txn"};
     const char *name = names[rng_range(rng, 0, sizeof names / sizeof *names)];
     write_array(out, 2);
     if (chance(rng, 1)) {
@@ -442,6 +465,19 @@ static enum err run_json(struct host *h, const char *user, const char *json)
     return e;
 }
 
+/* A rate limiter passes ttl_ms with every increment. */
+static void add_to_an_expiring_key_takes_the_fast_path(void **ctx)
+{
+    (void)ctx;
+    const char *add = "[\"add\", {\"key\": \"n\", \"amount\": 1, \"ttl_ms\": 9000}]";
+    struct host *h = new_kv("");
+    assert_int_equal(run_json(h, "", add), ERR_OK);
+    assert_int_equal(run_json(h, "", add), ERR_OK);
+    assert_int_equal(machines_last_cost(h->machines), 0);
+    assert_int_equal(view_u64(buffer_bytes(&h->result), "value"), 2);
+    host_free(h);
+}
+
 static void new_user_cannot_renew_the_leases_of_a_removed_namesake(void **ctx)
 {
     (void)ctx;
@@ -543,6 +579,7 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(c_and_lua_agree_on_random_commands),
         cmocka_unit_test(c_and_lua_agree_on_combined_renewals),
+        cmocka_unit_test(add_to_an_expiring_key_takes_the_fast_path),
         cmocka_unit_test(new_user_cannot_renew_the_leases_of_a_removed_namesake),
         cmocka_unit_test(ranges_of_long_values_are_within_the_limit),
         cmocka_unit_test(transaction_reply_size_is_limited),

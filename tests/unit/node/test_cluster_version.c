@@ -70,6 +70,25 @@ static void version_is_raised_when_all_members_support_it(void **ctx)
     rig_end(c);
 }
 
+static void add_is_refused_until_all_members_are_upgraded(void **ctx)
+{
+    (void)ctx;
+    static const char *const requests[] = {
+        "[\"kv\", \"add\", {\"key\": \"n\", \"amount\": 1}]",
+        "[\"kv\", \"txn\", {\"ops\": [{\"op\": \"add\", \"key\": \"n\", \"amount\": 1}]}]"};
+    struct cluster_options o = cluster_defaults(7);
+    o.max_cluster_version = AUTH_KV_ADD_CLUSTER_VERSION - 1;
+    struct cluster *c = rig_start_with(&o);
+    for (uint32_t host = 0; host < 3; host++) {
+        restart_with_version(c, host, CURRENT);
+        for (size_t i = 0; i < sizeof requests / sizeof *requests; i++) {
+            assert_int_equal(rig_call(c, host, "propose", requests[i]).err,
+                             host < 2 ? ERR_VERSION : ERR_OK);
+        }
+    }
+    rig_end(c);
+}
+
 /* Otherwise the first commands of a new cluster would follow the rules of an earlier release. */
 static void new_cluster_starts_with_the_newest_version(void **ctx)
 {
@@ -207,6 +226,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
+        cmocka_unit_test(add_is_refused_until_all_members_are_upgraded),
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
         cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
         cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),

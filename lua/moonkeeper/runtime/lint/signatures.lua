@@ -86,6 +86,8 @@ return {
   ["mk.kv.set"] = { arity = 3, options = { [3] = { timeout_ms = true, forward = true, fence = true,
     batchable = true, idempotency_key = true, if_version = true, previous = true, lease = true,
     ttl_ms = true, keep_lease = true, reserve = true } }, is_async = true },
+  ["mk.kv.add"] = { arity = 3, options = { [3] = { timeout_ms = true, forward = true, fence = true,
+    batchable = true, idempotency_key = true, ttl_ms = true, reserve = true } }, is_async = true },
   ["mk.kv.delete"] = { arity = 2, options = { [2] = { timeout_ms = true, forward = true,
     fence = true, batchable = true, idempotency_key = true, if_version = true, previous = true } },
     is_async = true },
