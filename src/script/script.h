@@ -136,6 +136,7 @@ struct script_run {
     const char *work; /* Name that it shares with the runs that replace it. */
     const char *key;  /* Its fence key. */
     uint64_t token;
+    uint64_t limit; /* Number of runs that may exist at once. Only a lock can have more than 1. */
 };
 
 /* Optional callbacks for the simulator. Except for accepts_reply, they run inside script_host_run()

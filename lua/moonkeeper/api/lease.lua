@@ -123,7 +123,7 @@ function Lease:set_holder(held, on_loss)
   self.span = core.begin_span("hold", self.description)
   core.observe_lease(self.description, HELD)
   -- The keys of all holders of a lock or singleton are in one directory.
-  core.observe_run(held.key:match "^.*/", held.key, held.token)
+  core.observe_run(held.key:match "^.*/", held.key, held.token, held.limit)
 end
 
 -- Keeps the lease valid until it is released or the cluster reports its end. Work under it can

@@ -1,4 +1,4 @@
--- mk.lock: cluster-wide FIFO locks.
+-- mk.lock: cluster-wide FIFO locks, with one holder or up to `limit`.
 --
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease, and waits in
 -- api/lock/queue.lua. The index is its fencing token. Ending the lease deletes the ticket.
@@ -17,6 +17,7 @@ local task = require "moonkeeper.api.task"
 
 -- The errors of a proposal that has found no working cluster.
 local IS_OUTAGE = { not_leader = true, outcome_unknown = true, timeout = true, unreachable = true }
+local LIMIT_MAX = 1000
 local RETRY_FIRST_MS = 100
 local RETRY_MAX_MS = 1000
 local WARNING_KEY = "abandoned lock"
@@ -26,9 +27,11 @@ local lock = {}
 
 -- ---- holding and releasing ----------------------------------------------------------------------
 
---- A contender's record. The caller receives it as the lock once its ticket is first.
+--- A contender's record. The caller receives it as the lock once it is its turn.
 ---@class lock.Lock
 ---@field name string
+---@field limit integer
+---@field peers table<integer, lock.Lock>? See api/lock/deadlocks.lua.
 ---@field line string "FILE:LINE" of the request.
 ---@field lease lease.Lease
 ---@field key string Key of the ticket.
@@ -125,8 +128,10 @@ local function on_loss(contender)
   }
 end
 
-local acquire_options = { stall_tolerance_ms = "number", ttl_ms = "number", timeout_ms = "number" }
+local acquire_options =
+  { limit = "number", stall_tolerance_ms = "number", ttl_ms = "number", timeout_ms = "number" }
 local with_options = {
+  limit = "number",
   stall_tolerance_ms = "number",
   ttl_ms = "number",
   timeout_ms = "number",
@@ -140,6 +145,10 @@ local function check_args(name, opts, option_types, level)
   names.check_options(opts, option_types, level + 1)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
     error("ttl_ms must be an integer", level + 1)
+  end
+  local limit = math.tointeger(opts.limit or 1)
+  if not limit or limit < 1 or limit > LIMIT_MAX then
+    error(("limit must be an integer from 1 to %d"):format(LIMIT_MAX), level + 1)
   end
   local tolerance_error = defaults.find_tolerance_error(opts)
   if tolerance_error then
@@ -162,6 +171,7 @@ local Attempt = {
 --- A call of lock.acquire() or lock.with(). It makes one attempt, and another after each outage.
 ---@class lock.Request
 ---@field name string
+---@field limit integer
 ---@field opts mk.LockOptions
 ---@field line string Its location in the script.
 ---@field until_ms number? End of timeout_ms.
@@ -199,13 +209,16 @@ local function try_acquire(request)
     "the lock " .. name,
     { has_default_ttl = not opts.ttl_ms, stall_tolerance_ms = opts.stall_tolerance_ms }
   )
-  local contender = setmetatable({ name = name, line = request.line, lease = ticket_lease }, Lock)
+  local contender = setmetatable(
+    { name = name, limit = request.limit, line = request.line, lease = ticket_lease },
+    Lock
+  )
   local attempt <close> = setmetatable({ lease = ticket_lease }, Attempt)
   -- A proposal that fails can still create a ticket, whose key is then unknown.
   ticket_lease.key = prefix
   local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
-    value = core.info().id,
+    value = queue.format_ticket(request.limit),
     lease = ticket_lease.id,
   }, { timeout_ms = proposal_timeout_ms(request), fence = false })
   if not ticket then
@@ -238,8 +251,14 @@ end
 -- queue.
 local function acquire(name, opts, line)
   holds.note_request(name)
-  local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
-  local request = { name = name, opts = opts, line = line, until_ms = until_ms, failures = 0 }
+  local request = {
+    name = name,
+    limit = math.tointeger(opts.limit or 1),
+    opts = opts,
+    line = line,
+    until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms,
+    failures = 0,
+  }
   local detector <close> = deadlocks.new_detector(request)
   request.detector = detector
   while true do
@@ -249,7 +268,7 @@ local function acquire(name, opts, line)
     end
     request.failures = request.failures + 1
     local delay_ms = backoff.delay_ms(RETRY_FIRST_MS, RETRY_MAX_MS, request.failures)
-    local left_ms = (until_ms or math.huge) - core.now_ms()
+    local left_ms = (request.until_ms or math.huge) - core.now_ms()
     if left_ms <= delay_ms then
       task.sleep(math.max(0, left_ms))
       return nil, err

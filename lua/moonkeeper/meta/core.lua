@@ -641,7 +641,7 @@ function core.observe_failure(...) end
 ---@return any ...
 function core.observe_lease(...) end
 
--- observe_run(work, key, token): see script_observer (src/script/api/node.c)
+-- observe_run(work, key, token, limit?): see script_observer (src/script/api/node.c)
 ---@return any ...
 function core.observe_run(...) end
 

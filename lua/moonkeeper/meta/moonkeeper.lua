@@ -687,6 +687,7 @@ function mk.lease.scale(ttl_ms) end
 function mk.lease.get(id, opts) end
 
 ---@class mk.LockOptions: mk.Options
+---@field limit integer? Number of holders, up to 1000. If requests differ, the smallest limit applies. Default: 1.
 ---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 21700.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.

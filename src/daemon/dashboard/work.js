@@ -64,15 +64,32 @@ function singletonPanel(cluster) {
     cluster.isStale ? "The state of the singletons is unknown." : "There are no singletons."));
 }
 
-// The first ticket of a lock is its holder.
+// A ticket holds its lock if fewer tickets precede it than its own limit and than each of theirs.
+function listHolders(tickets) {
+  const holders = [];
+  let limit = Infinity;
+  for (const ticket of tickets) {
+    limit = Math.min(limit, Number(toText(ticket.value ?? "").match(/ \(limit ([1-9]\d*)\)$/)?.[1] ?? 1));
+    if (holders.length >= limit) break;
+    holders.push(ticket);
+  }
+  return holders;
+}
+
+// Each holder has a row, and the first one has the number of waiters.
 function lockRows(items) {
   const locks = new Map();
   for (const item of items) {
     const name = item.key.match(/^lock\/(.+)\/[0-9a-f]{16}$/s)?.[1];
     if (name) locks.set(name, [...(locks.get(name) ?? []), item]);
   }
-  return [...locks].map(([name, [first, ...waiters]]) =>
-    [link(name, "keys", { prefix: `lock/${name}/` }), toText(first.value ?? ""), first.created, waiters.length]);
+  return [...locks].flatMap(([name, tickets]) => {
+    const holders = listHolders(tickets);
+    return holders.map((holder, i) => [
+      link(name, "keys", { prefix: `lock/${name}/` }), toText(holder.value ?? ""), holder.created,
+      i === 0 ? tickets.length - holders.length : "",
+    ]);
+  });
 }
 
 function subscriptionPanel({ leader, contacted }) {

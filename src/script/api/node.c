@@ -128,14 +128,15 @@ static int core_observe_lease(lua_State *L)
     return 0;
 }
 
-/* observe_run(work, key, token): see script_observer */
+/* observe_run(work, key, token, limit?): see script_observer */
 static int core_observe_run(lua_State *L)
 {
     const struct script_observer *observer = &thread_app(L)->host->options.observer;
     if (observer->run_started != NULL) {
         const struct script_run run = {.work = luaL_checkstring(L, 1),
                                        .key = luaL_checkstring(L, 2),
-                                       .token = (uint64_t)luaL_checkinteger(L, 3)};
+                                       .token = (uint64_t)luaL_checkinteger(L, 3),
+                                       .limit = (uint64_t)luaL_optinteger(L, 4, 1)};
         observer->run_started(observer->ctx, &run);
     }
     return 0;

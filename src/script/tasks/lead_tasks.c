@@ -28,6 +28,7 @@ void lead_observe_start(const struct hook *hook)
     char work[WORK_NAME_BYTES], key[FENCE_TENURE_KEY_BYTES];
     snprintf(work, sizeof work, "%s/%s", hook->app->name, hook->name);
     const struct script_run run = {.work = work,
+                                   .limit = 1,
                                    .key = fence_tenure_format(hook->lead.tenure, key),
                                    .token = hook->lead.tenure_token};
     observer->run_started(observer->ctx, &run);

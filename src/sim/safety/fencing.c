@@ -3,6 +3,7 @@
  *   - A fenced write succeeds only if it was committed before the next run of each of its holders
  *     started, which makes it visible to all linearizable reads of those runs.
  *   - A run of leader-only work has a higher token than the previous one.
+ *   - A holder of a lock with a limit starts only if the earlier holders leave room for it.
  *
  * An entry names its holders, unless the only one is a run of leader-only work. It then has the token
  * of the leadership, and is attributed to the newest run that proposed the same command under it. */
@@ -13,6 +14,8 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "machine/kv.h"
+#include "node/node_internal.h"
 #include "sim/safety/internal.h"
 #include "wire/fence.h"
 #include "wire/view.h"
@@ -38,29 +41,74 @@ static uint64_t find_run(const struct fencing_model *m, struct fence_holder hold
     return run != NULL ? *run : 0;
 }
 
+static bool has_key(const struct safety *s, uint32_t host, struct bytes key)
+{
+    struct buffer path = {0};
+    struct bytes record;
+    machine_kv_prefix(&path);
+    machine_kv_add_key(key, &path);
+    const struct node *n = sim_process_node(s->options.all[host]);
+    const bool exists = state_get(n->state, buffer_bytes(&path), &record);
+    buffer_close(&path);
+    return exists;
+}
+
+/* Ends the runs in a work's list that a new run replaces, and checks that the others leave room for
+ * it. If either of two runs has a limit, the earlier one lasts as long as its key. The host's state is
+ * at least as recent as the read that has admitted the new run. */
+static void replace_runs(struct safety *s, uint32_t host, const struct script_run *run,
+                         uint64_t *link)
+{
+    uint64_t remaining = 0, limit = run->limit;
+    while (*link != 0) {
+        struct run_model *other = &s->fencing.runs[*link - 1];
+        const bool may_share = run->limit > 1 || other->limit > 1;
+        if (other->token > run->token) {
+            link = &other->older; /* Holders that share a lock can start in any order. */
+        } else if (may_share && has_key(s, host, slice_bytes(other->key))) {
+            remaining++;
+            limit = min_u64(limit, other->limit);
+            link = &other->older;
+        } else {
+            other->write_until = s->committed_count;
+            *link = other->older;
+        }
+    }
+    if (remaining >= limit) {
+        safety_fail(s, host, "a lock has at most as many holders as its limit",
+                    "%s started beside %" PRIu64 " earlier holders, and the limit is %" PRIu64,
+                    run->key, remaining, limit);
+    }
+}
+
 static void on_run_started(void *ctx, uint32_t host, const struct script_run *run)
 {
     struct safety *s = ctx;
     struct fencing_model *m = &s->fencing;
+    const struct bytes key = bytes_of_string(run->key);
     uint64_t tenure;
-    const bool is_tenure = fence_tenure_parse(bytes_of_string(run->key), &tenure);
+    const bool is_tenure = fence_tenure_parse(key, &tenure);
     uint64_t *latest = get_slot(&m->latest, hash_of(bytes_of_string(run->work)), is_tenure);
     if (*latest != 0) {
-        struct run_model *previous = &m->runs[*latest - 1];
+        const struct run_model *previous = &m->runs[*latest - 1];
         if (is_tenure && previous->token >= run->token && s->options.leader_work) {
             safety_fail(s, host, "each run has a higher token",
                         "%s started with token %" PRIu64 " after a run with token %" PRIu64,
                         run->work, run->token, previous->token);
         }
-        if (previous->token >= run->token) {
+        if (previous->token >= run->token && min_u64(previous->limit, run->limit) == 1) {
             return; /* A node can learn late of a claim that has already been superseded. */
         }
-        previous->write_until = s->committed_count;
     }
+    replace_runs(s, host, run, latest);
     ARRAY_MAKE_ROOM(m->runs, m->count, m->capacity, 16);
-    m->runs[m->count++] = (struct run_model){.token = run->token, .write_until = UINT64_MAX};
+    m->runs[m->count++] = (struct run_model){.token = run->token,
+                                             .write_until = UINT64_MAX,
+                                             .limit = run->limit,
+                                             .key = slice_copy(key),
+                                             .older = *latest};
     *latest = m->count;
-    *get_slot(&m->writers, hash_of(bytes_of_string(run->key)), run->token) = m->count;
+    *get_slot(&m->writers, hash_of(key), run->token) = m->count;
 }
 
 /* Hashes the name of a command, which is array[at], and the arguments that follow it. */
@@ -137,6 +185,9 @@ void safety_fencing_watch(struct sim_watch *watch)
 
 void safety_fencing_close(struct fencing_model *m)
 {
+    for (size_t i = 0; i < m->count; i++) {
+        slice_close(&m->runs[i].key);
+    }
     free(m->runs);
     pair_map_close(&m->latest);
     pair_map_close(&m->writers);

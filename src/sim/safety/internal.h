@@ -123,6 +123,9 @@ struct singleton_model {
 struct run_model {
     uint64_t token;
     raft_index write_until; /* commit index when the next run started, or UINT64_MAX */
+    uint64_t limit;
+    struct slice key;
+    uint64_t older; /* next in the work's list of runs that may still write, as in `latest`, or 0 */
 };
 
 struct fencing_model {

@@ -24,6 +24,7 @@
  *   Leader-only tasks: never run after tasks of a newer leader have started.
  *   Singletons: a holder's code, processes and cleanup finish before the next holder starts.
  *   Fencing: a fenced write is committed before the next run or holder starts, or it fails.
+ *   Locks: no more holders than the smallest of their limits.
  *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_SAFETY_H
 #define MK_SIM_SAFETY_SAFETY_H

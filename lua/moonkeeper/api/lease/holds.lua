@@ -26,7 +26,7 @@ local NONE = {}
 local holds = {}
 
 local open = setmetatable({}, WEAK_KEYS) -- the open holds, by lock
--- For each task, its holds by lock name. An entry stays after the hold has dropped the task from
+-- For each task, its holds by token. An entry stays after the hold has dropped the task from
 -- its `roles`, until holds.list() removes it.
 local by_task = setmetatable({}, WEAK_KEYS)
 local observer = {} -- The node calls its on_spawn() and on_join() for the covered tasks.
@@ -52,23 +52,36 @@ function holds.list(task)
   end
   task = task or core.current()
   local list = {}
-  for name, hold in pairs(by_task[task] or NONE) do
+  for token, hold in pairs(by_task[task] or NONE) do
     if hold.roles[task] then
       list[#list + 1] = hold
     else
-      by_task[task][name] = nil
+      by_task[task][token] = nil
     end
   end
   return list
 end
 
+-- Returns true if a lock takes the place of an earlier one. A loop may acquire a lost lock again
+-- without having released it, but a task may also have several places of a lock with a limit.
+local function replaces(lock, earlier)
+  if lock.name ~= earlier.name or lock.token <= earlier.token then
+    return false
+  end
+  return math.min(lock.limit, earlier.limit) == 1 or earlier:remaining_ms() == 0
+end
+
 -- Puts a task under a hold, in the role "owner" or "heir".
 local function cover(hold, task, role)
-  by_task[task] = by_task[task] or {}
-  -- A loop may acquire a lost lock again without having released it. The later one counts.
-  local other = by_task[task][hold.lock.name]
-  if not other or other.lock.token < hold.lock.token then
-    by_task[task][hold.lock.name] = hold
+  local task_holds = by_task[task] or {}
+  by_task[task] = task_holds
+  task_holds[hold.lock.token] = hold
+  for token, other in pairs(task_holds) do
+    if replaces(hold.lock, other.lock) then
+      task_holds[token] = nil
+    elseif replaces(other.lock, hold.lock) then
+      task_holds[hold.lock.token] = nil
+    end
   end
   hold.roles[task] = role
   core.observe_task(task, observer)

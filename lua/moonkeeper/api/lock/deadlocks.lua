@@ -8,15 +8,20 @@ local leases_by_task = require "moonkeeper.api.lease.by_task"
 
 local CHECK_MS = 500 -- maximum interval between checks for a request under the same lock
 local LONG_WAIT_MS = 60000
+local WEAK_VALUES = { __mode = "v" }
 
 local deadlocks = {}
 
-local last_acquired = setmetatable({}, { __mode = "v" }) -- this app's locks, by name
+-- For each name, this app's locks by token. The field `peers` of those locks keeps that table alive.
+local acquired = setmetatable({}, WEAK_VALUES)
 local warned_counts = {} ---@type table<string, integer> Requests that share a warning, by its key.
 
 ---@param lock lock.Lock
 function deadlocks.note_acquired(lock)
-  last_acquired[lock.name] = lock
+  local peers = acquired[lock.name] or setmetatable({}, WEAK_VALUES)
+  peers[lock.token] = lock
+  acquired[lock.name] = peers
+  lock.peers = peers
 end
 
 -- Returns the valid locks under which the current task runs.
@@ -48,14 +53,28 @@ local function awaits_current_task(lock)
   return lock.hold ~= nil and lock.hold:awaits_current_task()
 end
 
--- Raises an error if the lock cannot be released before the current task has acquired it.
+-- Raises an error if the holders that wait for the current task leave no room for its request.
 ---@param request lock.Request
 local function check_reentry(request)
-  local other = last_acquired[request.name]
-  if other and other:is_valid() and awaits_current_task(other) then
+  local peers = acquired[request.name] or {}
+  local count = 0
+  local limit = request.limit
+  local newest
+  for token, other in pairs(peers) do
+    if not other:is_valid() then
+      peers[token] = nil
+    elseif awaits_current_task(other) then
+      count = count + 1
+      limit = math.min(limit, other.limit)
+      if not newest or token > newest.token then
+        newest = other
+      end
+    end
+  end
+  if count >= limit then
     local text = "cannot acquire the lock %s at %s: the request at %s holds it, and waits for this one. "
       .. "Locks are not reentrant; pass the lock to the inner function instead"
-    error(text:format(request.name, request.line, other.line), 0)
+    error(text:format(request.name, request.line, newest.line), 0)
   end
 end
 

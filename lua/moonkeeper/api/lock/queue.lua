@@ -1,8 +1,13 @@
--- The queue of a lock's tickets. The lowest ticket holds the lock, and each waiter watches its
--- predecessor.
+-- The queue of a lock's tickets. src/cli/exec/lock_queue.h has the same rules for the command line.
 --
--- A contender is "far" while at least FRONT_SIZE keys precede its ticket, then waits at the front,
--- and finally holds the lock.
+-- A ticket holds the lock once fewer tickets precede it than its own limit and than each of theirs.
+-- The value of a ticket ends in " (limit N)", unless its limit is 1.
+--
+-- A waiter watches only an *obstacle*: a few earlier tickets that suffice to keep it waiting. A
+-- release therefore does not wake the whole queue. With the limit 1, the obstacle is one ticket.
+--
+-- A contender is "far" while it is at least FRONT_SIZE keys away from holding the lock, then waits
+-- at the front, and finally holds the lock.
 --
 -- A waiter's lease is on standby (api/lease/renewer.lua). A node that cannot apply entries would
 -- never notice its turn, so its ticket must expire instead of blocking the queue.
@@ -20,13 +25,15 @@ local REVOKED <const> = true -- The cluster has ended the lease.
 local FRONT_SIZE = 20
 local QUEUE_TTL_MIN_MS = 60000
 local QUEUE_TTL_OUTAGES = 7 -- see queue_ttl_ms()
-local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
+local RECHECK_MS = 30000 -- maximum interval between scans of the queue
 local RETRY_MS = 100 -- pause after a failed query
 -- time before a holder first reads its ticket, and after a failed read
 local MONITOR_PAUSE_MS = 1000
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
--- log entries before a ticket in which to seek its predecessor
+local PAGE_KEYS_MAX = 1000 -- see kv.sm.lua
+-- log entries before a ticket in which to seek its obstacle, for each LOOKBACK_HOLDERS of its limit
 local LOOKBACK_DISTANCES = { 64, 512 }
+local LOOKBACK_HOLDERS = 8
 
 local queue = {}
 
@@ -39,94 +46,203 @@ local function queue_ttl_ms(contender)
   return math.max(QUEUE_TTL_MIN_MS, QUEUE_TTL_OUTAGES * outage_ms)
 end
 
+-- ---- scanning -----------------------------------------------------------------------------------
+
+--- Returns the value of a new ticket.
+---@param limit integer
+---@return string
+function queue.format_ticket(limit)
+  local id = core.info().id
+  return limit == 1 and id or ("%s (limit %d)"):format(id, limit)
+end
+
+local function parse_limit(value)
+  local digits = type(value) == "string" and value:match " %(limit ([1-9]%d*)%)$"
+  return digits and tonumber(digits) or 1
+end
+
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
 local function is_ticket(key, prefix)
   return #key == #prefix + TICKET_DIGITS
 end
 
--- Scans one page of keys. Returns { ticket, cursor, has_own_ticket }, or nil and an error. `ticket`
--- is the page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once
--- the scan has reached the position of our ticket.
-local function scan_page(contender, prefix, limit, after)
-  local page, err = raft.query(
-    "kv",
-    "list",
-    { prefix = prefix, after = after, limit = limit },
-    { read = "local", index = contender.token }
-  )
-  if not page then
-    return nil, err
-  end
-  local scan = {}
+--- A pass over the keys before our ticket. Earlier tickets can only disappear, so its pages need
+--- not belong to one revision.
+---@class lock.Scan
+---@field contender lock.Lock
+---@field prefix string
+---@field cursor string? Key after which the next page begins. Nil once the scan has reached our place.
+---@field tickets mk.KvItem[] The earlier tickets that it has seen, in order.
+---@field limit integer The smallest of their limits and ours.
+---@field index integer? Log index of the first page.
+---@field has_own_ticket boolean?
+
+---@return lock.Scan
+local function new_scan(contender, prefix, after)
+  return {
+    contender = contender,
+    prefix = prefix,
+    cursor = after,
+    tickets = {},
+    limit = contender.limit,
+  }
+end
+
+---@param scan lock.Scan
+local function add_page(scan, page)
+  scan.index = scan.index or page.index
+  scan.cursor = nil
   for _, item in ipairs(page.items) do
-    if item.key >= contender.key then
-      scan.has_own_ticket = item.key == contender.key
-      return scan
+    if item.key >= scan.contender.key then
+      scan.has_own_ticket = item.key == scan.contender.key
+      return
     end
-    if is_ticket(item.key, prefix) then
-      scan.ticket = item
+    if is_ticket(item.key, scan.prefix) then
+      table.insert(scan.tickets, item)
+      scan.limit = math.min(scan.limit, parse_limit(item.value))
     end
   end
   if page.next ~= core.null then
     scan.cursor = page.next
   end
-  return scan
 end
 
--- Returns a ticket that was created shortly before ours, or nil. Tickets are ordered by index, so
--- this usually finds the immediate predecessor without a scan of the whole queue.
-local function find_nearby_ticket(contender, prefix)
-  for _, distance in ipairs(LOOKBACK_DISTANCES) do
+-- Continues a scan for up to `count` keys. Returns true, or nil and an error.
+---@param scan lock.Scan
+local function advance(scan, count)
+  while scan.cursor and count > 0 do
+    local page, err = raft.query(
+      "kv",
+      "list",
+      { prefix = scan.prefix, after = scan.cursor, limit = math.min(count, PAGE_KEYS_MAX) },
+      { read = "local", index = scan.contender.token }
+    )
+    if not page then
+      return nil, err
+    end
+    add_page(scan, page)
+    count = count - #page.items
+  end
+  return true
+end
+
+---@class lock.Obstacle
+---@field first_key string
+---@field last_key string
+---@field version integer Version of the first ticket.
+---@field changes_left integer Number of its tickets that must go before the wait can end.
+---@field from_index integer The changes before this log index have been counted.
+
+-- Returns the obstacle among the tickets of a scan, or nil if they leave room for ours.
+---@param scan lock.Scan
+---@return lock.Obstacle?
+local function find_obstacle(scan)
+  local tickets = scan.tickets
+  if #tickets < scan.limit then
+    return nil
+  end
+  -- Any `limit` tickets keep us waiting. With nearly twice as many, we need to scan again only after
+  -- `limit` releases. If there are fewer, one of them has a smaller limit, and any change may help.
+  local limit = scan.contender.limit
+  local size = math.min(#tickets, 2 * limit - 1)
+  local first = tickets[#tickets - size + 1]
+  return {
+    first_key = first.key,
+    last_key = tickets[#tickets].key,
+    version = first.version,
+    changes_left = math.max(1, size - limit + 1),
+    from_index = scan.index + 1,
+  }
+end
+
+-- Returns an obstacle among the tickets that were created shortly before ours, or nil. Tickets are
+-- ordered by index, so this usually finds the nearest ones without a scan of the whole queue.
+local function find_nearby_obstacle(contender, prefix)
+  for _, unit in ipairs(LOOKBACK_DISTANCES) do
+    local distance = unit * math.ceil(contender.limit / LOOKBACK_HOLDERS)
     local after = ("%s%016x"):format(prefix, math.max(0, contender.token - distance))
-    local scan = scan_page(contender, prefix, distance, after)
-    if scan and scan.ticket then
-      return scan.ticket
+    local scan = new_scan(contender, prefix, after)
+    local obstacle = advance(scan, distance) and find_obstacle(scan)
+    if obstacle then
+      return obstacle
     end
   end
   return nil
 end
 
--- Returns our place in the queue as { predecessor, is_far, is_deleted }, or nil and an error.
--- `predecessor` is nil if our ticket is first. Otherwise, it is preferably the immediate one, but
--- any earlier ticket is sufficient. `is_far` is true if the first page that has an earlier ticket
--- does not reach ours, which implies that at least FRONT_SIZE keys precede ours. `known_ticket` is
--- an optional predecessor from an earlier call that still exists.
-local function find_place(contender, prefix, known_ticket)
-  local cursor
+-- Returns our place in the queue as { obstacle, is_far, is_deleted }, or nil and an error.
+-- `obstacle` is nil if it is our turn. `known_obstacle` is an optional one from an earlier call that
+-- still stands.
+local function find_place(contender, prefix, known_obstacle)
+  local scan = new_scan(contender, prefix, "")
   while true do
-    local scan, err = scan_page(contender, prefix, FRONT_SIZE, cursor)
-    if not scan then
+    local has_advanced, err = advance(scan, contender.limit - 1 + FRONT_SIZE)
+    if not has_advanced then
       return nil, err
     end
-    local has_reached_own_ticket = not scan.cursor
-    if has_reached_own_ticket then
-      return { predecessor = scan.ticket, is_far = false, is_deleted = not scan.has_own_ticket }
+    local obstacle = find_obstacle(scan)
+    if not scan.cursor then
+      return { obstacle = obstacle, is_far = false, is_deleted = not scan.has_own_ticket }
     end
-    if scan.ticket then
-      local predecessor = known_ticket or find_nearby_ticket(contender, prefix) or scan.ticket
-      return { predecessor = predecessor, is_far = true }
+    if obstacle then
+      obstacle = known_obstacle or find_nearby_obstacle(contender, prefix) or obstacle
+      return { obstacle = obstacle, is_far = true }
     end
-    -- The page had only other keys, such as the tickets of a lock named NAME/x, so ours may still
-    -- be first.
-    cursor = scan.cursor
+    -- The scan has met other keys, such as the tickets of a lock named NAME/x, so it may still be
+    -- our turn.
   end
 end
 
+-- ---- waiting ------------------------------------------------------------------------------------
+
+local function bound_wait_ms(contender, wait_ms)
+  return math.ceil(math.max(1, math.min(wait_ms, contender:remaining_ms(), RECHECK_MS)))
+end
+
 -- Waits at most wait_ms until a ticket changes. Returns its new record, or nil and an error.
-local function await_change(contender, ticket, wait_ms)
-  return raft.query("kv", "get", { key = ticket.key }, {
+local function await_change(contender, key, version, wait_ms)
+  return raft.query("kv", "get", { key = key }, {
     read = "local",
     index = contender.token,
-    changed_from = ticket.version,
-    timeout_ms = math.max(1, math.min(wait_ms, contender:remaining_ms(), RECHECK_MS)),
+    changed_from = version,
+    timeout_ms = bound_wait_ms(contender, wait_ms),
   })
 end
 
--- Waits like await_change(). Returns the ticket if it is known to be unchanged, and otherwise nil.
-local function watch_ticket(contender, ticket, wait_ms)
-  local _, err = await_change(contender, ticket, wait_ms)
+-- Waits at most wait_ms until enough tickets of an obstacle have changed. Returns true, or nil and
+-- an error. A blocking query for a range would run again after every write, so this reads the history.
+---@param obstacle lock.Obstacle
+local function await_changes(contender, prefix, obstacle, wait_ms)
+  local until_ms = core.now_ms() + bound_wait_ms(contender, wait_ms)
+  local end_key = obstacle.last_key .. "\0"
+  while obstacle.changes_left > 0 do
+    local left_ms = math.max(1, until_ms - core.now_ms())
+    local reply, err =
+      core.request("changes", prefix, obstacle.from_index, left_ms, obstacle.first_key, end_key)
+    if not reply then
+      return nil, err
+    end
+    if reply.compacted or #reply.changes == 0 then
+      break -- The history has a gap, or the node is shutting down.
+    end
+    obstacle.changes_left = obstacle.changes_left - #reply.changes
+    obstacle.from_index = reply.next
+  end
+  return true
+end
+
+-- Waits at most wait_ms until an obstacle may be gone. Returns it if it is known to stand, and
+-- otherwise nil.
+---@param obstacle lock.Obstacle
+local function watch_obstacle(contender, prefix, obstacle, wait_ms)
+  local _, err
+  if obstacle.first_key == obstacle.last_key then
+    _, err = await_change(contender, obstacle.first_key, obstacle.version, wait_ms)
+  else
+    _, err = await_changes(contender, prefix, obstacle, wait_ms)
+  end
   if err and err.code == "timeout" then
-    return ticket
+    return obstacle
   end
   if err then
     task.sleep(RETRY_MS)
@@ -142,15 +258,14 @@ local function set_waiting_ttl(contender, place, ttl_ms)
   contender.lease:set_ttl(ttl_ms, place.is_far) -- A far waiter also renews less often.
 end
 
--- Waits until our ticket is first, and returns true. Returns false if the lease has expired, or nil
--- and an error. Watching only the predecessor avoids waking every waiter on each release.
+-- Waits for our turn, and returns true. Returns false if the lease has expired, or nil and an error.
 ---@param contender lock.Lock
 ---@param request lock.Request
 function queue.wait(contender, prefix, request)
   local ttl_ms = contender.lease.ttl_ms
-  local known_ticket
+  local known_obstacle
   while contender:is_valid() do
-    local place, err = find_place(contender, prefix, known_ticket)
+    local place, err = find_place(contender, prefix, known_obstacle)
     if not contender:is_valid() then
       break -- The ticket may be gone for that reason, and not because an operator has deleted it.
     end
@@ -158,7 +273,7 @@ function queue.wait(contender, prefix, request)
       return nil,
         core.error("fenced", "the key of the request was deleted while waiting for the lock")
     end
-    if place and not place.predecessor then
+    if place and not place.obstacle then
       contender.lease:end_standby()
       contender.lease:set_ttl(ttl_ms)
       return true
@@ -173,9 +288,9 @@ function queue.wait(contender, prefix, request)
     wait_ms = math.min(wait_ms, request.detector:check())
     if place then
       set_waiting_ttl(contender, place, ttl_ms)
-      known_ticket = watch_ticket(contender, place.predecessor, wait_ms)
+      known_obstacle = watch_obstacle(contender, prefix, place.obstacle, wait_ms)
     else
-      known_ticket = nil
+      known_obstacle = nil
       task.sleep(RETRY_MS) -- The node may still be starting.
     end
   end
@@ -185,16 +300,16 @@ end
 -- Runs as a daemon task while the lock is held. An operator can delete the ticket, which admits the
 -- next holder although the lease is still valid. A failed read proves nothing.
 function queue.monitor_ticket(contender)
-  local ticket = { key = contender.key, version = contender.token }
+  local version = contender.token
   local has_ended = contender.lease:wait_end(MONITOR_PAUSE_MS) -- Most locks are released by then.
   while not has_ended do
-    local record, err = await_change(contender, ticket, RECHECK_MS)
+    local record, err = await_change(contender, contender.key, version, RECHECK_MS)
     local is_deleted = record and not record.version
     if is_deleted then
       return contender.lease:finish(REVOKED)
     end
     if record then
-      ticket.version = record.version
+      version = record.version
     end
     local has_failed = err and err.code ~= "timeout"
     has_ended = contender.lease:wait_end(has_failed and MONITOR_PAUSE_MS or 0)

@@ -124,11 +124,11 @@ return {
   ["mk.lease.scale"] = { arity = 1 },
   ["mk.lease.get"] = { arity = 2, options = { [2] = { read = { "linearizable", "lease", "local" },
     timeout_ms = true } }, is_async = true },
-  ["mk.lock.acquire"] = { arity = 2, options = { [2] = { stall_tolerance_ms = true, ttl_ms = true,
-    timeout_ms = true } }, result = { class = "mk.Holder" }, is_async = true },
-  ["mk.lock.with"] = { arity = 3, options = { [2] = { stall_tolerance_ms = true, ttl_ms = true,
-    timeout_ms = true, stop_on_shutdown = true } }, callbacks = { [3] = { { class = "mk.Holder" } }
-    }, is_async = true },
+  ["mk.lock.acquire"] = { arity = 2, options = { [2] = { limit = true, stall_tolerance_ms = true,
+    ttl_ms = true, timeout_ms = true } }, result = { class = "mk.Holder" }, is_async = true },
+  ["mk.lock.with"] = { arity = 3, options = { [2] = { limit = true, stall_tolerance_ms = true,
+    ttl_ms = true, timeout_ms = true, stop_on_shutdown = true } }, callbacks = { [3] = { {
+    class = "mk.Holder" } } }, is_async = true },
   ["mk.Singleton:held"] = { arity = 1, result = { class = "mk.Holder" } },
   ["mk.Singleton:is_healthy"] = { arity = 1 },
   ["mk.Singleton:resign"] = { arity = 2 },
