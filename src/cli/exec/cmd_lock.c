@@ -1,7 +1,6 @@
 /* moonkeeper lock: runs a command under a distributed lock, compatible with mk.lock. Each contender
- * creates a leased ticket key, lock/NAME/<index>. The contender with the lowest index holds the
- * lock, and that index serves as the fencing token. It is the index of the log entry that created
- * the ticket. A waiter watches one earlier ticket, its predecessor, until none is left. */
+ * creates a leased ticket key, lock/NAME/<index>, and waits until lock_queue.h admits it. The index
+ * is that of the log entry that created the ticket, and serves as the fencing token. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -10,6 +9,7 @@
 #include "base/min.h"
 #include "cli/cli.h"
 #include "cli/client/client.h"
+#include "cli/exec/lock_queue.h"
 #include "cli/exec/supervise.h"
 #include "os/system_entropy.h"
 #include "wire/reader.h"
@@ -17,12 +17,10 @@
 #include "wire/writer.h"
 
 enum {
-    RENEW_US = 1000000,     /* renewal interval of a default lease */
-    RECONNECT_US = 1000000, /* time for this client to find a working node after a stall */
-    STOP_MS = 5000,         /* default of --stop */
-    NAME_MAX_BYTES = 200,
-    KEY_MAX_BYTES = NAME_MAX_BYTES + 32,
-    INDEX_DIGITS = 16,       /* hexadecimal and zero-padded, so that tickets sort by index */
+    RENEW_US = 1000000,      /* renewal interval of a default lease */
+    RECONNECT_US = 1000000,  /* time for this client to find a working node after a stall */
+    STOP_MS = 5000,          /* default of --stop */
+    PAGE_KEYS_MAX = 1000,    /* see kv.sm.lua */
     REPLY_GRACE_US = 200000, /* transit time allowed for a reply */
     REPLY_US = 1000000,      /* minimum request timeout, regardless of --wait */
     WATCH_US = 5000000,      /* long-poll timeout */
@@ -39,28 +37,21 @@ enum {
 #define TTL_US_MIN UINT64_C(1000000)
 #define TTL_US_MAX (UINT64_C(24) * 3600 * 1000000)
 
-/* An earlier ticket, whose deletion a waiter awaits. */
-struct predecessor {
-    char key[KEY_MAX_BYTES]; /* empty if none is known */
-    uint64_t version;
-};
-
 struct lock {
     struct supervision hold; /* first, so that the callbacks can convert their argument */
     const char *name;
-    uint64_t ttl_us;                 /* TTL at the front and as the holder; 0 until it is known */
-    uint64_t renew_interval_us;      /* renewal interval that goes with ttl_us */
-    uint64_t queue_ttl_us;           /* TTL while the ticket is far from the front */
-    uint64_t wait_until_us;          /* end of --wait, or UINT64_MAX */
-    uint64_t lease;                  /* lease ID; 0: none */
-    uint64_t current_ttl_us;         /* TTL in use: ttl_us or queue_ttl_us */
-    char prefix[NAME_MAX_BYTES + 8]; /* "lock/NAME/" */
-    char ticket[KEY_MAX_BYTES];      /* key of our ticket; empty until it is created */
-    struct predecessor predecessor;
+    uint64_t ttl_us;            /* TTL at the front and as the holder; 0 until it is known */
+    uint64_t renew_interval_us; /* renewal interval that goes with ttl_us */
+    uint64_t queue_ttl_us;      /* TTL while the ticket is far from the front */
+    uint64_t wait_until_us;     /* end of --wait, or UINT64_MAX */
+    uint64_t lease;             /* lease ID; 0: none */
+    uint64_t current_ttl_us;    /* TTL in use: ttl_us or queue_ttl_us */
+    struct lock_ticket ticket;
+    struct lock_obstacle obstacle;
     /* Next renewal of the held lock. hold.next_us can be earlier, for a check of the ticket. */
     uint64_t renew_at_us;
-    bool has_ticket; /* the last search for a predecessor has found our ticket */
-    bool is_far;     /* at least FRONT_TICKETS tickets are ahead */
+    bool has_ticket; /* the last scan has found our ticket */
+    bool is_far;     /* at least FRONT_TICKETS keys must go before our turn */
     char holder[64]; /* last known lock holder */
 };
 
@@ -280,14 +271,14 @@ static void set_lease_ttl(struct lock *l, uint64_t ttl_us)
 
 /* ---- waiting in the queue -------------------------------------------------------------------- */
 
-static bool has_predecessor(const struct lock *l)
+static bool has_obstacle(const struct lock *l)
 {
-    return l->predecessor.key[0] != 0;
+    return l->obstacle.changes_left > 0;
 }
 
-static void forget_predecessor(struct lock *l)
+static void forget_obstacle(struct lock *l)
 {
-    l->predecessor.key[0] = 0;
+    l->obstacle.changes_left = 0;
 }
 
 /* Joins the queue. Sets l->ticket and the fencing token. Errors: EXPIRED if the lease has ended. */
@@ -298,52 +289,22 @@ static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
     gethostname(host, sizeof host - 1);
     snprintf(owner, sizeof owner, "%s, process %d", host, (int)getpid());
     struct kv_request request = {.method = "propose", .name = "create", .id = id};
-    struct buffer result = {0};
+    struct buffer value = {0}, result = {0};
+    lock_ticket_format(&l->ticket, owner, &value);
     write_map(&request.args, 3);
-    write_text_field(&request.args, "prefix", l->prefix);
-    write_text_field(&request.args, "value", owner);
+    write_text_field(&request.args, "prefix", l->ticket.prefix);
+    write_text_field(&request.args, "value", buffer_text(&value));
+    buffer_close(&value);
     write_u64_field(&request.args, "lease", l->lease);
     enum err e = call_kv(l, &request, min_u64(l->hold.until_us, request_deadline_us(l)), &result,
                          NULL, errmsg);
     if (e == ERR_OK) {
-        view_text(buffer_bytes(&result), "key", l->ticket, sizeof l->ticket);
+        view_text(buffer_bytes(&result), "key", l->ticket.key, sizeof l->ticket.key);
         l->hold.token = view_u64(buffer_bytes(&result), "index");
     }
     const bool lacks_lease = e == ERR_NOT_FOUND && has_lease_ended(l);
     buffer_close(&result);
     return lacks_lease ? ERR_EXPIRED : e;
-}
-
-/* Checks the key length, because tickets of lock "a/b" share the prefix of lock "a". */
-static bool is_ticket(const struct lock *l, const char *key)
-{
-    return strlen(key) == strlen(l->prefix) + INDEX_DIGITS;
-}
-
-/* Scans a page of keys, and records the last ticket before ours as the predecessor. If there was no
- * predecessor yet, the first ticket is recorded as the holder. Sets after to the next cursor, or to
- * "" once our ticket or the end of the list is reached. */
-static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTES])
-{
-    struct bytes items = view_get(page, "items");
-    char key[KEY_MAX_BYTES] = "";
-    for (uint32_t i = 0; i < view_count(items); i++) {
-        struct bytes item = view_at(items, i);
-        view_text(item, "key", key, sizeof key);
-        if (strcmp(key, l->ticket) >= 0) {
-            l->has_ticket = strcmp(key, l->ticket) == 0;
-            after[0] = 0;
-            return;
-        }
-        if (is_ticket(l, key)) {
-            if (!has_predecessor(l)) {
-                view_text(item, "value", l->holder, sizeof l->holder);
-            }
-            memcpy(l->predecessor.key, key, sizeof key);
-            l->predecessor.version = view_u64(item, "version");
-        }
-    }
-    view_text(page, "next", after, KEY_MAX_BYTES);
 }
 
 /* Runs a local read on any node that has applied our ticket, and closes its arguments. Stale reads
@@ -360,68 +321,76 @@ static enum err query_local(struct lock *l, struct kv_request *request, uint64_t
     return e;
 }
 
-/* Reads up to limit keys that follow the cursor `after`, and passes them to scan_page(). */
-static enum err scan_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
+/* Continues a scan for up to count keys. */
+static enum err advance_scan(struct lock *l, struct lock_scan *scan, uint64_t count,
                              struct errmsg *errmsg)
 {
-    struct kv_request request = {.name = "list"};
-    struct buffer result = {0};
-    write_map(&request.args, 3);
-    write_text_field(&request.args, "prefix", l->prefix);
-    write_u64_field(&request.args, "limit", limit);
-    write_text_field(&request.args, "after", after);
-    enum err e = query_local(l, &request, REPLY_US, &result, errmsg);
-    if (e == ERR_OK) {
-        scan_page(l, buffer_bytes(&result), after);
+    const uint64_t end = scan->keys_count + count;
+    enum err e = ERR_OK;
+    while (e == ERR_OK && !scan->is_complete && scan->keys_count < end) {
+        struct kv_request request = {.name = "list"};
+        struct buffer result = {0};
+        write_map(&request.args, 3);
+        write_text_field(&request.args, "prefix", l->ticket.prefix);
+        write_u64_field(&request.args, "limit", min_u64(end - scan->keys_count, PAGE_KEYS_MAX));
+        write_text_field(&request.args, "after", scan->cursor);
+        e = query_local(l, &request, REPLY_US, &result, errmsg);
+        if (e == ERR_OK) {
+            lock_scan_add_page(scan, buffer_bytes(&result));
+        }
+        buffer_close(&result);
     }
-    buffer_close(&result);
     return e;
 }
 
-/* Replaces a predecessor at the front of the queue with one just before our ticket, so that the
- * waiters do not all watch the same key. Searches only the indexes just below ours, to avoid
- * reading the whole queue. If they have no ticket, any earlier one is safe to wait on. */
-static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
+/* Replaces an obstacle at the front of the queue with one just before our ticket, so that the
+ * waiters do not all watch the same keys. Searches only the indexes just below ours, to avoid
+ * reading the whole queue. If they have too few tickets, any earlier obstacle is safe to wait on. */
+static enum err find_nearer_obstacle(struct lock *l, struct errmsg *errmsg)
 {
-    static const uint64_t distances[] = {64, 512};
-    const uint64_t known_version = l->predecessor.version, token = l->hold.token;
-    for (size_t i = 0; i < sizeof distances / sizeof distances[0]; i++) {
-        char after[KEY_MAX_BYTES];
-        const uint64_t from = token > distances[i] ? token - distances[i] : 0;
-        snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, from);
-        enum err e = scan_tickets(l, distances[i], after, errmsg);
-        const bool has_found_nearer = l->predecessor.version != known_version;
-        if (e != ERR_OK || has_found_nearer) {
+    enum { HOLDERS_PER_UNIT = 8 };
+    static const uint64_t units[] = {64, 512};
+    const uint64_t scale = (l->ticket.limit + HOLDERS_PER_UNIT - 1) / HOLDERS_PER_UNIT;
+    for (size_t i = 0; i < sizeof units / sizeof units[0]; i++) {
+        const uint64_t distance = units[i] * scale, token = l->hold.token;
+        struct lock_scan scan;
+        lock_scan_init(&scan, &l->ticket);
+        snprintf(scan.cursor, sizeof scan.cursor, "%s%016" PRIx64, l->ticket.prefix,
+                 token > distance ? token - distance : 0);
+        const enum err e = advance_scan(l, &scan, distance, errmsg);
+        const bool is_found = e == ERR_OK && lock_scan_find_obstacle(&scan, &l->obstacle);
+        lock_scan_close(&scan);
+        if (e != ERR_OK || is_found) {
             return e;
         }
     }
     return ERR_OK;
 }
 
-/* Finds a preceding ticket, and updates is_far and has_ticket. Concludes that none exists only
- * after scanning from the head of the queue to our ticket. */
-static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
+/* Updates obstacle, is_far and has_ticket. Concludes that there is no obstacle only after scanning
+ * from the head of the queue to our ticket. */
+static enum err find_place(struct lock *l, struct errmsg *errmsg)
 {
-    char after[KEY_MAX_BYTES] = "";
-    const struct predecessor previous = l->predecessor;
+    struct lock_scan scan;
+    struct lock_obstacle front = {0};
     enum err e;
-    forget_predecessor(l);
-    l->has_ticket = false;
+    bool is_blocked;
+    lock_scan_init(&scan, &l->ticket);
     do {
-        e = scan_tickets(l, FRONT_TICKETS, after, errmsg);
-    } while (e == ERR_OK && after[0] != 0 && !has_predecessor(l));
-    l->is_far = after[0] != 0; /* The scan has stopped before our ticket. */
-    if (!l->is_far) {
+        e = advance_scan(l, &scan, l->ticket.limit - 1 + FRONT_TICKETS, errmsg);
+        is_blocked = lock_scan_find_obstacle(&scan, &front);
+    } while (e == ERR_OK && !scan.is_complete && !is_blocked);
+    if (e == ERR_OK) {
+        l->is_far = !scan.is_complete;
+        l->has_ticket = scan.has_own_ticket;
+        memcpy(l->holder, scan.holder, sizeof l->holder);
+    }
+    lock_scan_close(&scan);
+    if (e != ERR_OK || (l->is_far && has_obstacle(l))) { /* A known obstacle saves a search. */
         return e;
     }
-    if (previous.key[0] != 0) { /* It may still exist, which saves a search. */
-        l->predecessor = previous;
-        return e;
-    }
-    if (e != ERR_OK) {
-        return e;
-    }
-    return find_nearer_predecessor(l, errmsg);
+    l->obstacle = front;
+    return l->is_far ? find_nearer_obstacle(l, errmsg) : ERR_OK;
 }
 
 /* Returns the timeout of the next long poll, or 0 if a renewal is due or --wait has expired. */
@@ -433,22 +402,65 @@ static uint64_t watch_timeout_us(const struct lock *l)
     return until_us > now_us ? until_us - now_us : 0;
 }
 
-/* Waits for the preceding ticket to be deleted, so each release wakes only one waiter. Errors:
- * TIMEOUT if a renewal is due or --wait has expired. */
-static enum err wait_for_predecessor(struct lock *l, struct errmsg *errmsg)
+/* Waits for a change of an obstacle that is a single ticket. */
+static enum err watch_ticket(struct lock *l, uint64_t wait_us, struct errmsg *errmsg)
 {
-    for (uint64_t wait_us = watch_timeout_us(l); wait_us > 0; wait_us = watch_timeout_us(l)) {
-        struct kv_request request = {.name = "get", .changed_from = l->predecessor.version};
-        struct buffer result = {0};
-        write_map(&request.args, 1);
-        write_text_field(&request.args, "key", l->predecessor.key);
-        enum err e = query_local(l, &request, wait_us, &result, errmsg);
-        buffer_close(&result);
-        if (e != ERR_TIMEOUT) {
+    struct kv_request request = {.name = "get", .changed_from = l->obstacle.version};
+    struct buffer result = {0};
+    write_map(&request.args, 1);
+    write_text_field(&request.args, "key", l->obstacle.last_key);
+    const enum err e = query_local(l, &request, wait_us, &result, errmsg);
+    buffer_close(&result);
+    if (e == ERR_OK) {
+        forget_obstacle(l);
+    }
+    return e;
+}
+
+/* Waits for the next changes of an obstacle with several tickets, and counts them. */
+static enum err watch_tickets(struct lock *l, uint64_t wait_us, struct errmsg *errmsg)
+{
+    struct lock_obstacle *obstacle = &l->obstacle;
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 5);
+    write_text(&params, l->ticket.prefix);
+    write_u64(&params, obstacle->from_index);
+    write_u64(&params, max_u64(wait_us / 1000, 1)); /* 0 would not wait. */
+    write_text(&params, obstacle->first_key);
+    /* With its null byte, the last key is the exclusive end of the range. */
+    write_str(&params, bytes_of(obstacle->last_key, strlen(obstacle->last_key) + 1));
+    const enum err e = retry_wait(l->hold.retry, "changes", buffer_bytes(&params),
+                                  wait_us + REPLY_GRACE_US, &result, errmsg);
+    const uint64_t count = view_count(view_get(buffer_bytes(&result), "changes"));
+    if (e == ERR_OK && count == 0) {
+        forget_obstacle(l); /* The history has a gap, or the node is shutting down. */
+    } else if (e == ERR_OK) {
+        obstacle->changes_left -= min_u64(count, obstacle->changes_left);
+        obstacle->from_index = view_u64(buffer_bytes(&result), "next");
+    }
+    buffer_close(&params);
+    buffer_close(&result);
+    return e;
+}
+
+/* Waits until the obstacle may be gone, and forgets it. Errors: TIMEOUT if a renewal is due or --wait
+ * has expired. */
+static enum err wait_for_obstacle(struct lock *l, struct errmsg *errmsg)
+{
+    while (has_obstacle(l)) {
+        const uint64_t wait_us = watch_timeout_us(l);
+        if (wait_us == 0) {
+            return ERR_TIMEOUT;
+        }
+        const bool is_single = strcmp(l->obstacle.first_key, l->obstacle.last_key) == 0;
+        const enum err e =
+            is_single ? watch_ticket(l, wait_us, errmsg) : watch_tickets(l, wait_us, errmsg);
+        if (e != ERR_OK && e != ERR_TIMEOUT) {
+            forget_obstacle(l);
             return e;
         }
     }
-    return ERR_TIMEOUT;
+    return ERR_OK;
 }
 
 /* Renews the lease if that is due. Errors: CONFLICT if --wait has expired, EXPIRED. */
@@ -476,7 +488,7 @@ static bool is_ticket_missing(const struct lock *l)
 
 static bool is_acquired(const struct lock *l)
 {
-    return !has_predecessor(l) && !has_lease_ended(l);
+    return !has_obstacle(l) && !has_lease_ended(l);
 }
 
 /* Takes the result of a request. Returns it if it is a permanent error. After a transient one,
@@ -498,23 +510,20 @@ static enum err back_off(struct lock *l, enum err e, struct errmsg *errmsg)
 static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
 {
     for (;;) {
-        enum err e = find_predecessor(l, errmsg);
+        enum err e = find_place(l, errmsg);
         if (e == ERR_OK && is_ticket_missing(l) && has_lease_ended(l)) {
             return err_format(errmsg, ERR_EXPIRED, "lease expired while waiting for the lock");
         }
         if (e == ERR_OK && is_ticket_missing(l)) {
             return err_format(errmsg, ERR_FENCED,
-                              "the key %s was deleted while waiting for the lock", l->ticket);
+                              "the key %s was deleted while waiting for the lock", l->ticket.key);
         }
         if (e == ERR_OK) {
             set_lease_ttl(l, l->is_far ? l->queue_ttl_us : l->ttl_us);
             if (is_acquired(l)) {
                 return ERR_OK;
             }
-            e = wait_for_predecessor(l, errmsg);
-            if (e != ERR_TIMEOUT) { /* It may be gone, so find_predecessor() must not reuse it. */
-                forget_predecessor(l);
-            }
+            e = wait_for_obstacle(l, errmsg);
         }
         e = back_off(l, e, errmsg);
         if (e != ERR_OK) {
@@ -537,7 +546,7 @@ static void check_ticket(struct lock *l)
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     write_map(&request.args, 1);
-    write_text_field(&request.args, "key", l->ticket);
+    write_text_field(&request.args, "key", l->ticket.key);
     /* The read should end by the next renewal, but gets at least the time for a reply. */
     const uint64_t deadline_us =
         min_u64(max_u64(l->renew_at_us, retry_now_us() + REPLY_GRACE_US), blocking_limit_us(l));
@@ -584,7 +593,7 @@ static enum err try_acquire(struct lock *l, struct errmsg *errmsg)
         return e;
     }
     l->hold.state = SUPERVISE_HELD;
-    forget_predecessor(l);
+    forget_obstacle(l);
     e = grant_lease(l, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -625,7 +634,7 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
     schedule_maintenance(l);
     supervise_setenv(hold, "MOONKEEPER_LOCK", l->name);
     supervise_setenv_u64(hold, "MOONKEEPER_FENCE", hold->token);
-    supervise_setenv(hold, "MOONKEEPER_FENCE_KEY", l->ticket);
+    supervise_setenv(hold, "MOONKEEPER_FENCE_KEY", l->ticket.key);
     return ERR_OK;
 }
 
@@ -640,8 +649,10 @@ static void release(struct supervision *hold)
 
 int cmd_lock(struct cli *cli, int argc, char **argv)
 {
-    const char *ttl = NULL, *wait = NULL, *stop = NULL;
+    const char *ttl = NULL, *wait = NULL, *stop = NULL, *limit = NULL;
     const struct flag flags[] = {
+        {"limit", 0, "N", "number of holders, up to 1000; the smallest limit applies (default: 1)",
+         &limit, NULL},
         {"ttl", 0, "TIME",
          "time until an unresponsive holder loses the lock (default: "
          "enough to survive the nodes' stall_tolerance_ms, normally 21s)",
@@ -674,8 +685,8 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
-    struct lock l = {.name = argv[0]};
-    char loss[NAME_MAX_BYTES + 16];
+    struct lock l = {.name = argv[0], .ticket.limit = 1};
+    char loss[LOCK_NAME_BYTES_MAX + 16];
     uint64_t ttl_us = 0, wait_us = UINT64_MAX;
     l.hold = (struct supervision){.cli = cli,
                                   .loss_message = loss,
@@ -690,8 +701,12 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
         client_check_endpoints(cli) != EXIT_OK) {
         return EXIT_USAGE;
     }
-    if (argv[0][0] == 0 || strlen(argv[0]) > NAME_MAX_BYTES) {
-        return cli_usage_error(cli, "lock name must be 1 to %d bytes long", NAME_MAX_BYTES);
+    if (argv[0][0] == 0 || strlen(argv[0]) > LOCK_NAME_BYTES_MAX) {
+        return cli_usage_error(cli, "lock name must be 1 to %d bytes long", LOCK_NAME_BYTES_MAX);
+    }
+    if (limit != NULL &&
+        (!cli_parse_number(limit, LOCK_LIMIT_MAX, &l.ticket.limit) || l.ticket.limit == 0)) {
+        return cli_usage_error(cli, "--limit must be an integer from 1 to %d", LOCK_LIMIT_MAX);
     }
     if (ttl != NULL) {
         if (ttl_us < TTL_US_MIN || ttl_us > TTL_US_MAX) {
@@ -702,6 +717,6 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
     uint64_t now_us = retry_now_us();
     l.wait_until_us = wait_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + wait_us;
     snprintf(loss, sizeof loss, "lost the lock %s", l.name);
-    snprintf(l.prefix, sizeof l.prefix, "lock/%s/", l.name);
+    snprintf(l.ticket.prefix, sizeof l.ticket.prefix, "lock/%s/", l.name);
     return supervise_run(&l.hold, count > 1 ? argv + 1 : NULL);
 }

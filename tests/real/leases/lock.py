@@ -8,6 +8,7 @@ import contextlib
 import os
 import pty
 import re
+import select
 import shlex
 import signal
 import socket
@@ -265,6 +266,43 @@ class LockTest(WorkerTest):
         self.cluster.wait_settled()
         holder.communicate(timeout=TIMEOUT)
         self.assertEqual((queued.wait(TIMEOUT), late.wait(TIMEOUT)), (0, 0))
+
+    def test_limit_admits_the_next_waiter_when_any_holder_leaves(self):
+        def request(limit):
+            count = len(self.run_command("kv", "list", "lock/", "-o", "simple")[1].split())
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            # With this TTL, no renewal makes a waiter scan the queue again.
+            process = self.spawn("lock", "job", "--limit", limit, "--ttl", "1h", **pipes)
+            wait_until(
+                lambda: int(self.run_command("kv", "list", "lock/", "--count")[1]) > count,
+                TIMEOUT,
+                "the key of the request",
+            )
+            return process
+
+        def assert_holders(*expected):
+            for process in expected:
+                self.assertTrue(select.select([process.stdout], [], [], TIMEOUT)[0])
+            self.assertEqual(self.run_command(*probe)[0], CONFLICT)
+            outputs = [process.stdout for process in queue if process.returncode is None]
+            self.assertEqual(len(select.select(outputs, [], [], 0)[0]), len(expected))
+
+        probe = ("lock", "job", "--limit", "1000", "--wait", "0", "--", "true")
+        queue = [request(limit) for limit in ["2"] * 26 + ["1", "3", "3"]]
+        for process in queue[1:26]:
+            assert_holders(queue[0], process)
+            process.communicate(timeout=TIMEOUT)
+        assert_holders(queue[0])
+        queue[0].communicate(timeout=TIMEOUT)
+        assert_holders(queue[26])
+        queue[26].communicate(timeout=TIMEOUT)
+        for process in queue[27:]:
+            self.assertTrue(process.stdout.readline())
+        self.assertEqual(self.run_command(*probe)[0], 0)
+        for process in queue[27:]:
+            process.communicate(timeout=TIMEOUT)
+        for limit in "0", "1001", "1.5":
+            self.assertEqual(self.run_command("lock", "job", "--limit", limit, "--", "true")[0], 2)
 
     def test_lock_passes_to_the_next_waiter(self):
         """Also prints the handoff latency in an idle and in a busy cluster."""
