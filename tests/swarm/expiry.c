@@ -35,13 +35,15 @@ static bool is_stored(const struct node *n, struct bytes name)
     return exists;
 }
 
-/* Applies a successful "set" or "delete" of a key to its model. */
+/* Applies a successful "set", "add" or "delete" of a key to its model. */
 static void apply_write(struct swarm_expiring_key *key, struct bytes command, struct bytes args,
                         int64_t now_ms)
 {
     const uint64_t ttl_ms = view_u64(args, "ttl_ms");
-    key->exists = bytes_is(command, "set");
-    if (!view_bool(args, "keep_lease")) {
+    const bool expires = key->exists && key->deadline_ms != INT64_MAX;
+    const bool keeps_deadline = bytes_is(command, "add") ? expires : view_bool(args, "keep_lease");
+    key->exists = !bytes_is(command, "delete");
+    if (!keeps_deadline) {
         key->deadline_ms = ttl_ms != 0 ? now_ms + (int64_t)ttl_ms : INT64_MAX;
     }
 }

@@ -1,13 +1,14 @@
 /* Checks that a key with a TTL neither disappears early nor stays long.
  *
- * The swarm script writes and deletes the keys "ttl/1" to "ttl/4", with and without a TTL. The
- * checker derives their deadlines from the log, and compares them with the state after each entry. */
+ * The swarm script writes and deletes the keys "ttl/1" to "ttl/4", and adds to "ttl/5", with and
+ * without a TTL. The checker derives their deadlines from the log, and compares them with the state
+ * after each entry. */
 #ifndef MK_SWARM_EXPIRY_H
 #define MK_SWARM_EXPIRY_H
 
 #include "sim/cluster.h"
 
-enum { SWARM_EXPIRY_KEYS = 4 };
+enum { SWARM_EXPIRY_KEYS = 5 };
 
 struct swarm_expiring_key {
     bool exists;

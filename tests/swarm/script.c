@@ -80,6 +80,7 @@ static const char source[] =
     "    local key, ttl = 'ttl/' .. math.random(4), { ttl_ms = 100 + math.random(0, 10 * unit) }\n"
     "    local options = ({ ttl, ttl, ttl, { keep_lease = true }, {} })[math.random(6)]\n"
     "    if options then mk.kv.set(key, unique(), options) else mk.kv.delete(key) end\n"
+    "    mk.kv.add('ttl/5', 1, math.random(4) > 1 and ttl or nil)\n"
     "  end\n"
     "end)\n"
     "-- An operator drains this node, undrains it and moves the singleton to it.\n"

@@ -6,13 +6,14 @@ local names = require "moonkeeper.util.names"
 local oracle = require "oracle"
 local scripts = require "scripts"
 local settings = require "settings"
+local shared_lock = require "shared_lock"
 local t = require "moonkeeper.test"
 
 ---@alias generated.App { name: string, script: string, config: table }
 
 ---@class generated.Subject What a generator returns.
 ---@field apps generated.App[]
----@field update generated.App A further version of one of the apps.
+---@field update generated.App? A further version of one of the apps.
 ---@field poke fun(node: t.Node, key: string)? Gives the apps something to do.
 ---@field wall_ms integer? Initial time of the wall clocks.
 ---@field is_steady boolean? True if the work has a default lease, and never stops its program.
@@ -20,6 +21,7 @@ local t = require "moonkeeper.test"
 ---@field may_never_start boolean? True if the work may fail before its program can start.
 ---@field has_hosts boolean? True if the work consists of addresses and units instead of "work".
 ---@field delivers "once"|"every_node"|nil Set if the apps deliver changes instead of running "work".
+---@field limit integer? Number of runs of "work" that may overlap. Default: 1.
 
 local POKE_MS, POLL_MS, TRIAL_MS, TIMEOUT_MS = 2000, 200, 3000, 300000
 local START_MAX_MS, HOUR_MS = 30000, 3600000
@@ -265,4 +267,33 @@ t.it("the guarantees hold for a generated script", function()
     try_exclusion()
     client:cancel()
   end
+end, { modes = { "sim" }, timeout_ms = 900000 })
+
+t.it("a lock with a limit and counters keep their guarantees", function()
+  subject = shared_lock.generate()
+  tolerance_ms = pick { LOW_TOLERANCE_MS, LOW_TOLERANCE_MS, DEFAULT_TOLERANCE_MS }
+  is_deployed = false
+  c = t.cluster {
+    scripts = subject.apps,
+    stall_tolerance_ms = tolerance_ms,
+    heartbeat_ms = HEARTBEAT_MS,
+  }
+  local _ <close> = c
+  c:allow_errors()
+  c:program(
+    "work",
+    { run_ms = pick { { 500, 2000 }, { 1000, 20000 } }, stop_ms = pick { 0, 2000 } }
+  )
+  print_app("start", subject.apps[1])
+  c:start()
+  c:wait_leader(TIMEOUT_MS)
+  for _ = 1, 2 do
+    c:run_for(math.random(AFTERMATH_MS))
+    pick { disturb, disturb, stall }()
+  end
+  local count = #c:programs "work"
+  c:run_until(function()
+    return #c:programs "work" > count or c:run_for(POLL_MS)
+  end, 3 * START_MAX_MS, "the lock is granted again")
+  shared_lock.check(c, subject.limit)
 end, { modes = { "sim" }, timeout_ms = 900000 })
