@@ -22,6 +22,16 @@ bool kv_keys_contain(const struct kv_keys *keys, struct bytes key)
            (keys->hi.size == 0 || bytes_compare(key, keys->hi) < 0);
 }
 
+struct bytes kv_keys_common_prefix(const struct kv_keys *keys)
+{
+    size_t size = 0;
+    while (size < keys->lo.size && size < keys->hi.size &&
+           keys->lo.data[size] == keys->hi.data[size]) {
+        size++;
+    }
+    return size > keys->prefix.size ? bytes_of(keys->lo.data, size) : keys->prefix;
+}
+
 bool kv_keys_are_single(const struct kv_keys *keys)
 {
     /* The successor of a key is that key followed by a zero byte. No key sorts between the two. */

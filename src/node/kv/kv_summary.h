@@ -20,6 +20,8 @@ struct kv_keys {
     struct bytes prefix, lo, hi;
 };
 bool kv_keys_contain(const struct kv_keys *keys, struct bytes key);
+/* Returns a prefix of all keys in the set. It is longer than keys->prefix if the bounds allow. */
+struct bytes kv_keys_common_prefix(const struct kv_keys *keys);
 /* Returns true if the set consists of the key lo. */
 bool kv_keys_are_single(const struct kv_keys *keys);
 

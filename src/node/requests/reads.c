@@ -486,7 +486,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             bool reports_progress =
                 x->watched_only && kv_history_is_progress_due(&n->history, x->recorded_bytes);
             if (x->long_poll && !reports_progress && !refusal_is_shutting_down(n)) {
-                block_poll(n, x, q.keys.prefix);
+                block_poll(n, x, kv_keys_common_prefix(&q.keys));
                 return;
             }
             kv_history_write_empty(x->version, &n->apply.result);
