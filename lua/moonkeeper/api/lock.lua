@@ -189,8 +189,8 @@ local function proposal_timeout_ms(request)
   return request.failures == 0 and request_timeout.at_least(left_ms) or left_ms
 end
 
--- Creates a ticket and waits for its turn. Returns the lock.Lock, or else nil, an error, and true if
--- an outage has caused that error.
+-- Creates a ticket and waits for its turn. Returns the lock.Lock, or else nil, an error, and true
+-- if an outage has caused that error.
 ---@param request lock.Request
 local function try_acquire(request)
   local name = request.name

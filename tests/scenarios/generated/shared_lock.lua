@@ -1,5 +1,5 @@
--- A subject of the swarm in which every node runs programs under a lock with a limit, and counts them
--- with mk.kv.add.
+-- A subject of the swarm in which every node runs programs under a lock with a limit, and counts
+-- them with mk.kv.add.
 local t = require "moonkeeper.test"
 
 local TIMEOUT_MS = 60000
@@ -22,7 +22,8 @@ local WAYS = {
 
 local shared_lock = {}
 
---- Returns a generated.Subject. Each node makes two requests, and the second may have a lower limit.
+--- Returns a generated.Subject. Each node makes two requests, and the second may have a lower
+--- limit.
 function shared_lock.generate()
   local limit = math.random(2, 4)
   local limits = ("%d, %d"):format(limit, math.random(2) == 1 and limit or math.random(limit))
@@ -36,7 +37,8 @@ local function read_counter(c, key)
   return t.ok(c:query("kv", "get", { key = key })).value or 0
 end
 
---- Checks that no more than `limit` programs have run at once, and that the counters agree with them.
+--- Checks that no more than `limit` programs have run at once, and that the counters agree with
+--- them.
 ---@param c t.Cluster
 ---@param limit integer
 function shared_lock.check(c, limit)

@@ -3,7 +3,8 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- request(limits, hold) makes one request for each limit, in order, and calls hold(i) under the lock.
+-- request(limits, hold) makes one request for each limit, in order, and calls hold(i) under the
+-- lock.
 local PRELUDE = [[
   local function request(limits, hold)
     local tasks = {}

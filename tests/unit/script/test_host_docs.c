@@ -54,8 +54,9 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_map(&result, 1);
         write_text_field(&result, "secret", "0123456789abcdef");
     } else {
-        write_map(&result, 3);
+        write_map(&result, 4);
         write_u64_field(&result, "acknowledged", 0);
+        write_u64_field(&result, "value", 1);
         write_text(&result, "id");
         write_u64(&result, 4);
         write_text(&result, "version");

@@ -223,7 +223,7 @@ static void usage_errors_report_script_line(void **state)
     assert_logged(&f, "t.lua:8: method must be ");
     assert_logged(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
     assert_logged(&f,
-                  "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
+                  "t.lua:10: unknown field mk.kv.put; expected one of add, count, create, delete, "
                   "delete_range, follow, get, list, protect, retry, set, subscribe, txn, watch");
     assert_logged(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got string");
     assert_logged(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");

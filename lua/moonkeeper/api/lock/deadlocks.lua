@@ -1,7 +1,8 @@
 -- Detects lock requests that may never succeed.
 --
 -- A request that waits for its own task raises an error. A cycle of several tasks or nodes cannot
--- be seen from here, so `status` warns of any task that waits long for a lock while it holds another.
+-- be seen from here, so `status` warns of any task that waits long for a lock while it holds
+-- another.
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
@@ -12,7 +13,8 @@ local WEAK_VALUES = { __mode = "v" }
 
 local deadlocks = {}
 
--- For each name, this app's locks by token. The field `peers` of those locks keeps that table alive.
+-- For each name, this app's locks by token. The field `peers` of those locks keeps that table
+-- alive.
 local acquired = setmetatable({}, WEAK_VALUES)
 local warned_counts = {} ---@type table<string, integer> Requests that share a warning, by its key.
 

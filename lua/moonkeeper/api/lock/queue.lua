@@ -141,8 +141,9 @@ local function find_obstacle(scan)
   if #tickets < scan.limit then
     return nil
   end
-  -- Any `limit` tickets keep us waiting. With nearly twice as many, we need to scan again only after
-  -- `limit` releases. If there are fewer, one of them has a smaller limit, and any change may help.
+  -- Any `limit` tickets keep us waiting. With nearly twice as many, we need to scan again only
+  -- after `limit` releases. If there are fewer, one of them has a smaller limit, and any change may
+  -- help.
   local limit = scan.contender.limit
   local size = math.min(#tickets, 2 * limit - 1)
   local first = tickets[#tickets - size + 1]
@@ -171,8 +172,8 @@ local function find_nearby_obstacle(contender, prefix)
 end
 
 -- Returns our place in the queue as { obstacle, is_far, is_deleted }, or nil and an error.
--- `obstacle` is nil if it is our turn. `known_obstacle` is an optional one from an earlier call that
--- still stands.
+-- `obstacle` is nil if it is our turn. `known_obstacle` is an optional one from an earlier call
+-- that still stands.
 local function find_place(contender, prefix, known_obstacle)
   local scan = new_scan(contender, prefix, "")
   while true do
@@ -210,7 +211,8 @@ local function await_change(contender, key, version, wait_ms)
 end
 
 -- Waits at most wait_ms until enough tickets of an obstacle have changed. Returns true, or nil and
--- an error. A blocking query for a range would run again after every write, so this reads the history.
+-- an error. A blocking query for a range would run again after every write, so this reads the
+-- history.
 ---@param obstacle lock.Obstacle
 local function await_changes(contender, prefix, obstacle, wait_ms)
   local until_ms = core.now_ms() + bound_wait_ms(contender, wait_ms)
@@ -258,7 +260,8 @@ local function set_waiting_ttl(contender, place, ttl_ms)
   contender.lease:set_ttl(ttl_ms, place.is_far) -- A far waiter also renews less often.
 end
 
--- Waits for our turn, and returns true. Returns false if the lease has expired, or nil and an error.
+-- Waits for our turn, and returns true. Returns false if the lease has expired, or nil and an
+-- error.
 ---@param contender lock.Lock
 ---@param request lock.Request
 function queue.wait(contender, prefix, request)
