@@ -124,7 +124,11 @@ local function add(args, flags)
     cli.usage_error(('invalid AMOUNT "%s": must be a 64-bit integer'):format(cli.escape(args[2])))
   end
   change.ttl_ms = read_ttl_ms(flags)
-  local result = cli.decode(cli.call_machine("propose", "kv", "add", change, options))
+  local reply, err = cli.request_machine("propose", "kv", "add", change, options)
+  if err and err.code == "not_found" then -- The contacted node's release lacks the command.
+    cli.fail("version", "cannot add to a key until all nodes are upgraded")
+  end
+  local result = cli.decode(cli.check(reply, err))
   result.changed = true
   cli.confirm(result, "%d", result.value)
 end
