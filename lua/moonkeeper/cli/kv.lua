@@ -479,7 +479,7 @@ local function history(args)
 end
 
 return {
-  synopsis = "kv get|set|add|delete|list|watch|history|restore|export|import ...",
+  synopsis = "kv ACTION ...",
   about = "Access the built-in key-value store.",
   {
     name = "get",
