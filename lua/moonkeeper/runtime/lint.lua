@@ -76,6 +76,7 @@ local CAN_END_EARLY = { ["mk.lock.with"] = true, ["mk.task.with_timeout"] = true
 -- COMPATIBILITY.md reserves.
 local RESERVED = {
   ["mk.kv.set"] = { position = 1, prefix = "mk." },
+  ["mk.kv.add"] = { position = 1, prefix = "mk." },
   ["mk.kv.create"] = { position = 1, prefix = "mk." },
   ["mk.http.route"] = { position = 2, prefix = "/mk/" },
 }

@@ -331,7 +331,6 @@ local function print_result(changes, unchanged, is_atomic, is_dry_run)
       updated = keys.update,
       deleted = keys.delete,
       unchanged = unchanged,
-      skipped = 0,
       atomic = is_atomic,
     },
     is_dry_run and "%d to create, %d to update, %d to delete, %d unchanged"
