@@ -333,6 +333,7 @@ function Singleton:is_healthy()
 end
 
 function Singleton:resign(pause_ms, node)
+  pause_ms = names.normalize_number(pause_ms)
   local is_duration = math.type(pause_ms) == "integer" and pause_ms >= 0
   if pause_ms ~= nil and not is_duration then
     error("resign(pause_ms): pause_ms must be a non-negative integer", 2)

@@ -1,5 +1,6 @@
 -- mk.crypto. A digest is computed in short steps, between which the task can be preempted.
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
 
 local crypto = { random_bytes = core.crypto.random_bytes, equal = core.crypto.equal }
 
@@ -47,7 +48,7 @@ function crypto.hmac(algorithm, key, data)
 end
 
 local function is_positive_integer(value)
-  return math.type(value) == "integer" and value >= 1
+  return math.type(names.normalize_number(value)) == "integer" and value >= 1
 end
 
 -- Derives `size` bytes (RFC 8018, 5.2). Each block is one digest long, and is computed from the

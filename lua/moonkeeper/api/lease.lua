@@ -490,6 +490,7 @@ end
 -- Creates a lease that is renewed for as long as the calling task runs, or its map if it is a call
 -- of one.
 function lease.grant(ttl_ms, opts)
+  ttl_ms = names.normalize_number(ttl_ms)
   if math.type(ttl_ms) ~= "integer" then
     error("grant(ttl_ms): ttl_ms must be an integer", 2)
   end

@@ -146,8 +146,8 @@ local function check_args(name, opts, option_types, level)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
     error("ttl_ms must be an integer", level + 1)
   end
-  local limit = math.tointeger(opts.limit or 1)
-  if not limit or limit < 1 or limit > LIMIT_MAX then
+  local limit = opts.limit or 1
+  if math.type(limit) ~= "integer" or limit < 1 or limit > LIMIT_MAX then
     error(("limit must be an integer from 1 to %d"):format(LIMIT_MAX), level + 1)
   end
   local tolerance_error = defaults.find_tolerance_error(opts)
@@ -253,7 +253,7 @@ local function acquire(name, opts, line)
   holds.note_request(name)
   local request = {
     name = name,
-    limit = math.tointeger(opts.limit or 1),
+    limit = opts.limit or 1,
     opts = opts,
     line = line,
     until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms,

@@ -576,10 +576,11 @@ function Tcp:receive(pattern, prefix)
   if prefix ~= nil then
     usage_error "receive(pattern): the prefix argument of LuaSocket is not supported"
   end
-  return read(self, "read", pattern)
+  return read(self, "read", names.normalize_number(pattern))
 end
 
 function Tcp:receiveany(max_bytes)
+  max_bytes = names.normalize_number(max_bytes)
   if math.type(max_bytes) ~= "integer" or max_bytes < 1 then
     usage_error "receiveany(max_bytes): max_bytes must be a positive integer"
   end
@@ -624,6 +625,7 @@ function Udp:connect(host, port)
 end
 
 function Udp:receive(max_bytes)
+  max_bytes = names.normalize_number(max_bytes)
   if max_bytes ~= nil and math.type(max_bytes) ~= "integer" then
     usage_error "receive(max_bytes): max_bytes must be an integer"
   end

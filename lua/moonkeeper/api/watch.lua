@@ -775,7 +775,7 @@ local function check_args(prefix, opts)
   if type(prefix) ~= "string" then
     error("prefix must be a string, got " .. type(prefix), 3)
   end
-  names.check_options(opts, { initial = "boolean", from_index = true }, 3)
+  names.check_options(opts, { initial = "boolean", from_index = "number" }, 3)
   local from = opts.from_index
   local is_log_index = math.type(from) == "integer" and from >= 1
   if from ~= nil and not is_log_index then

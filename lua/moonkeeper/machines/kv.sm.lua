@@ -35,7 +35,6 @@ local error = error
 local type = type
 local math_type = math.type
 local format = string.format
-local only = mk.only
 
 local KEY_BYTES_MAX = 1024
 local LIST_DEFAULT = 100
@@ -73,6 +72,33 @@ local FIELDS =
 
 local function reject(message)
   error({ code = "rejected", message = message })
+end
+
+local INTEGER_ARGUMENTS = {
+  "amount",
+  "changes",
+  "created",
+  "id",
+  "if_version",
+  "lease",
+  "limit",
+  "revision",
+  "token",
+  "ttl_ms",
+  "version",
+}
+
+-- Rejects the arguments that are not in the list. Converts whole floats, such as 3600e3, where an
+-- integer is expected.
+local function only(args, list)
+  mk.only(args, list)
+  for i = 1, #INTEGER_ARGUMENTS do
+    local name = INTEGER_ARGUMENTS[i]
+    local value = args[name]
+    if value and math_type(value) == "float" then
+      args[name] = math.tointeger(value) or value
+    end
+  end
 end
 
 local function check_key(key)
@@ -902,11 +928,6 @@ local function set(st, args, meta, changed)
   return reply
 end
 
--- Converts a whole float, such as 3600e3, to an integer. Returns any other value unchanged.
-local function normalize_integer(value)
-  return math_type(value) == "float" and math.tointeger(value) or value
-end
-
 -- Returns the integer that a record counts as. `moonkeeper kv set` and etcd clients write text.
 local function read_counter(record)
   if not record then
@@ -927,8 +948,8 @@ local function add(st, args, meta, changed)
   only(args, "key amount ttl_ms fence reserve")
   select_quota(args, meta)
   local key = args.key
-  local amount = normalize_integer(args.amount)
-  local ttl_ms = normalize_integer(args.ttl_ms)
+  local amount = args.amount
+  local ttl_ms = args.ttl_ms
   check_key(key)
   if math_type(amount) ~= "integer" then
     reject("amount must be an integer")

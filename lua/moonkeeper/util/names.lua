@@ -3,6 +3,8 @@
 -- hidden settings.
 local names = {}
 
+local EXACT_FLOAT_MAX = 1 << 53
+
 -- The next three names are keys that moonkeeper adds to an app's settings. A *reference* is a
 -- setting that each node reads from a file or an environment variable, its *source*.
 
@@ -82,8 +84,16 @@ function names.is_one_of(word, words)
   return false
 end
 
+-- Converts a whole float, as `/`, `^` and 3600e3 yield, to an integer. Returns any other value
+-- unchanged, including a float too large to be exact, with which integer arithmetic could overflow.
+function names.normalize_number(value)
+  local is_exact_float = math.type(value) == "float" and math.abs(value) <= EXACT_FLOAT_MAX
+  return is_exact_float and math.tointeger(value) or value
+end
+
 -- Returns an error message if the options are invalid, and the name that it suggests, if any.
 -- `known` maps each option to a type name, a list of allowed strings, or true to accept any value.
+-- Replaces the whole floats of the type "number" with equal integers.
 function names.option_error(opts, known)
   if opts == nil then
     return nil
@@ -108,6 +118,8 @@ function names.option_error(opts, known)
     elseif words and not names.is_one_of(value, words) then
       local nearest = names.nearest(value, words)
       return ("invalid %s = '%s'; %s"):format(name, value, names.suggest(nearest, words)), nearest
+    elseif expected == "number" and math.type(value) == "float" then
+      opts[name] = names.normalize_number(value)
     end
   end
 end

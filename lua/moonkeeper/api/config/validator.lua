@@ -171,9 +171,13 @@ local function check_value(path, value, rule, errors)
   end
 end
 
--- Records a failure instead of raising it, so that sibling values are also validated.
-local function collect_errors(path, value, rule, errors)
-  local ok, problem = pcall(check_value, path, value, rule, errors)
+-- Checks parent[key]. Records a failure instead of raising it, so that sibling values are also
+-- validated.
+local function collect_errors(path, parent, key, rule, errors)
+  if rule.type == "integer" then
+    parent[key] = names.normalize_number(parent[key])
+  end
+  local ok, problem = pcall(check_value, path, parent[key], rule, errors)
   if not ok then
     errors[#errors + 1] = error_text(problem)
   end
@@ -243,7 +247,7 @@ function checks.fields(prefix, values, schema, errors)
     local rule = schema[key]
     local value = values[key]
     if value ~= nil and value ~= core.null then
-      collect_errors(prefix .. key, value, rule, errors)
+      collect_errors(prefix .. key, values, key, rule, errors)
     elseif not rule.required then
       values[key] = rule.default
     elseif not suggested[key] then -- A misspelled key is not also reported as missing.
@@ -262,8 +266,8 @@ function checks.list(path, list)
 end
 
 function checks.items(path, list, rule, errors)
-  for i, value in ipairs(list) do
-    collect_errors(("%s[%d]"):format(path, i), value, rule, errors)
+  for i in ipairs(list) do
+    collect_errors(("%s[%d]"):format(path, i), list, i, rule, errors)
     if i % ITEMS_PER_YIELD == 0 then
       core.reset_budget()
     end
@@ -310,7 +314,7 @@ function checks.values(path, map, rule, errors)
     if map[key] == nil then
       fail(path, "must have string keys, got %s", key)
     end
-    collect_errors(path .. "." .. key, map[key], rule, errors)
+    collect_errors(path .. "." .. key, map, key, rule, errors)
   end
 end
 

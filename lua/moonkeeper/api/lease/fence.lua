@@ -12,6 +12,7 @@
 -- write therefore names only its first holder. If that omits leader-only work, it is not forwarded.
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
+local names = require "moonkeeper.util.names"
 local starts_with = require "moonkeeper.util.starts_with"
 
 ---@class fence.Holder
@@ -184,12 +185,15 @@ end
 
 -- ---- proposals ----------------------------------------------------------------------------------
 
-local function check_holder(holder)
+-- Returns the holder that the option `fence` names. Raises an error if it is invalid.
+local function read_holder(holder)
   -- A holder that the C code has created is a userdata, for which getmetatable() returns "holder".
   local has_fields = type(holder) == "table" or getmetatable(holder) == "holder"
-  if not has_fields or math.type(holder.token) ~= "integer" or type(holder.key) ~= "string" then
+  local token = has_fields and names.normalize_number(holder.token)
+  if not token or math.type(token) ~= "integer" or type(holder.key) ~= "string" then
     core.usage_error "fence must be a holder, a copy of its token and key, or false"
   end
+  return math.type(holder.token) == "float" and { key = holder.key, token = token } or holder
 end
 
 -- Returns a copy of the options in the form that the node expects.
@@ -267,8 +271,7 @@ function fence.propose(opts, send)
   local holders = list_holders(context, acquired)
   local adds_fence = holders[1] ~= nil
   if opts.fence then
-    check_holder(opts.fence)
-    holders = put_first(opts.fence, holders)
+    holders = put_first(read_holder(opts.fence), holders)
     adds_fence = holders[2] ~= nil
   end
   local omits_lead = context.lead and context.lease and not has_lists()
