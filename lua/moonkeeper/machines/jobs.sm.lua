@@ -1417,6 +1417,14 @@ local function submit(st, args, meta)
   local name = args.kind or NO_KIND
   local id = args.key and ctx.q.keys[name .. "\n" .. args.key]
   if id then
+    -- A limited user must not take the task of someone else for its own.
+    if meta.user and meta.user ~= ctx.runs[id].owner then
+      raise(
+        "conflict",
+        "cannot submit the task: another user has used this idempotency key. Choose keys that "
+          .. "are unique among all users"
+      )
+    end
     return { id = id, state = ctx.runs[id].state, is_duplicate = true }
   end
   if args.policy and not edit_record(ctx, "kinds", name) then

@@ -955,7 +955,7 @@ function Queue:retry(id, opts) end
 ---@field run_timeout_ms integer? Time limit of each attempt. Default: the `timeout_ms` of the kind.
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
----@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task.
+---@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task. A limited user gets `conflict` unless that task is its own.
 ---@field keep boolean? Retain the finished task as if it had an idempotency key, so that a busy queue does not delete it before you call `wait`.
 ---@field fence (mk.Holder|{token: integer, key: string}|false)? As in `mk.raft.propose`.
 ---@field argv string[]? Overrides the setting of the kind.
