@@ -10,6 +10,7 @@ local containers = require "moonkeeper.work.containers"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.api.lease.fence"
 local health = require "moonkeeper.api.health"
+local holder = require "moonkeeper.api.lease.holder"
 local job = require "moonkeeper.work.job"
 local Kinds = require "moonkeeper.queue.kinds"
 local Monitor = require "moonkeeper.queue.monitor"
@@ -172,6 +173,25 @@ local function watch_nodes(self)
   end
 end
 
+-- Reports a queue that has ended before its app. Its parts belong to the exclusive work, if any, that
+-- has made the first call of `define`, and no later call starts them again.
+---@param self queue.Queue
+---@param part mk.Task
+---@param location string? Line of that call.
+local function report_early_end(self, part, location)
+  core.wait_task(part)
+  if not core.is_canceled(part) or holder.is_app_stopping() or core.is_node_stopping() then
+    return
+  end
+  health.report(self.name .. "/(stopped)", {
+    cause = (
+      "the queue %s has stopped on this node, because it was first defined at %s, in "
+      .. "leader-only or other exclusive work that has ended"
+    ):format(self.name, location or "an unknown line"),
+    remedy = "Make the first call of queue:define in the main chunk of the app",
+  })
+end
+
 -- Starts the parts that execute and monitor runs, unless they are running already.
 ---@param self queue.Queue
 local function start(self)
@@ -189,9 +209,12 @@ local function start(self)
   self:watch(function(name)
     self.monitor:notify(name)
   end)
-  for _, part in ipairs { self.store, self.kinds, self.executor, self.monitor, Recovery.new(self) } do
-    core.spawn_service(part.run, part) -- A call that defines the queue must not wait for it.
+  -- These are services, because a call that defines the queue must not wait for it.
+  local store_task = core.spawn_service(self.store.run, self.store)
+  for _, part in ipairs { self.kinds, self.executor, self.monitor, Recovery.new(self) } do
+    core.spawn_service(part.run, part)
   end
+  core.spawn_shared(report_early_end, self, store_task, core.locate())
 end
 
 -- Replaces all options. An omitted option returns to its default.
