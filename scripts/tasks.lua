@@ -42,6 +42,8 @@ for _, name in ipairs {
   "priority",
   "concurrency",
   "max_queued",
+  "postpone_code",
+  "fail_code",
   "overdue_ms",
   "missing_secret",
 } do

@@ -73,7 +73,8 @@ local DEFINITION = job.fields(
       details = { type = "table" },
     },
     "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
-      .. "concurrency max_queued overdue_ms missing_secret cleanup cleanup_timeout_ms stall_tolerance_ms"
+      .. "concurrency max_queued overdue_ms missing_secret cleanup cleanup_timeout_ms stall_tolerance_ms "
+      .. "postpone_code fail_code"
   )
 )
 
@@ -82,6 +83,7 @@ local SUBMIT_OPTIONS = {
   delay_ms = "number",
   at_ms = "number",
   idempotency_key = "string",
+  concurrency_key = "string",
   keep = "boolean",
   argv = "table",
   nodes = "table",
@@ -93,6 +95,7 @@ local SUBMIT_OPTIONS = {
 }
 
 local RUN_OPTIONS = { fence = true }
+local LIST_OPTIONS = { kind = "string", state = "string", after = "string" }
 
 ---@class queue.Queue
 ---@field name string
@@ -384,6 +387,23 @@ end
 -- Like get(), for the run of a kind that has this key.
 function Queue:find(kind, key)
   return find_run(self, { kind = kind, key = key })
+end
+
+-- Returns a page of runs, nil and the `after` of the next page, if there is one, or else nil and an
+-- error. A page is empty only if it is the last.
+function Queue:list(opts)
+  names.check_options(opts, LIST_OPTIONS, 2)
+  local args = copy(opts)
+  while true do
+    local page, err = request_run(self, Store.query, "runs", args)
+    if not page then
+      return nil, err
+    end
+    if page.runs[1] or not page.next then
+      return page.runs, nil, page.next
+    end
+    args.after = page.next -- A query examines a limited number of runs.
+  end
 end
 
 local function is_final_error(err)

@@ -1,6 +1,7 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.queue.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
+local keys = require "moonkeeper.queue.concurrency_keys"
 local logs = require "moonkeeper.cli.job_logs"
 local Queue = require "moonkeeper.cli.queue"
 local stored = require "moonkeeper.util.stored"
@@ -48,6 +49,9 @@ end
 local function describe_error(task)
   if task.error then
     return task.error
+  end
+  if task.outcome == "postponed" then
+    return "" -- Its exit code is not an error.
   end
   if task.signal then
     return "terminated by signal " .. task.signal
@@ -136,6 +140,7 @@ local function read_task(args, flags, is_command)
   local task = {
     exclusive = flags.exclusive,
     key = flags["idempotency-key"],
+    concurrency_key = flags["concurrency-key"],
     -- Other tasks must not displace the result from the history before it is read.
     keep = flags.wait,
     nodes = read_list(flags, "nodes", "node IDs"),
@@ -189,6 +194,22 @@ local function wait_for(queue, id, changed)
   )
 end
 
+-- Exits if the cluster has nodes that do not know concurrency keys. A user who may not read the status
+-- leaves the check to the node.
+local function check_key_support()
+  local function is_supported()
+    local status = cli.request "status"
+    return not status or status.cluster_version >= keys.CLUSTER_VERSION
+  end
+  if is_supported() then
+    return
+  end
+  cli.call("barrier", cli.timeout_ms()) -- The node may have just started.
+  if not is_supported() then
+    cli.fail("rejected", keys.UNSUPPORTED)
+  end
+end
+
 local function submit(args, flags, is_command)
   local queue = open(flags)
   local task = read_task(args, flags, is_command)
@@ -197,6 +218,9 @@ local function submit(args, flags, is_command)
   end
   if task.labels then
     check_labels(task.labels)
+  end
+  if task.concurrency_key then
+    check_key_support()
   end
   local created, err = queue:request("propose", "submit", task)
   if not created then
@@ -224,7 +248,8 @@ local function to_row(task)
   local work = kind_and_command:match "^ ?(.-) ?$" -- Drops the separator if either part is empty.
   local state = task.state
   if task.due_ms then
-    state = os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000)
+    local word = task.outcome == "postponed" and "postponed" or "queued"
+    state = word .. os.date("! until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000)
   end
   return {
     task.id,
@@ -361,9 +386,10 @@ return {
       { "delay", "TIME", "start no earlier than after this duration" },
       { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
       { "idempotency-key", "KEY", "reuse the task of this kind that has this key" },
+      { "concurrency-key", "KEY", "run after the earlier tasks of this kind that have this key" },
       { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },
       { "nodes", "ID,...", "run only on these nodes" },
-      { "exclusive", false, "stop the task if its node is cut off (default: if it has retries)" },
+      { "exclusive", false, "stop the task if its node is cut off (default: with retries or a concurrency key)" },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
       QUEUE,

@@ -193,6 +193,15 @@ function Queue:list_kinds()
   return rows
 end
 
+-- Describes the field `waits_for` of a queued task.
+local function describe_obstacle(obstacle)
+  local other = obstacle.id and "task " .. obstacle.id or "a task of another user"
+  if obstacle.reason == "hold" then
+    return ("%s holds its kind until %s"):format(other, cli.format_time(obstacle.until_ms))
+  end
+  return other .. " has its concurrency key"
+end
+
 -- Returns why a run has not finished.
 ---@param self cli.Queue
 local function explain(self, id)
@@ -205,6 +214,12 @@ local function explain(self, id)
   end
   if run.state ~= "queued" then
     return "it has just finished"
+  end
+  if run.waits_for then
+    return describe_obstacle(run.waits_for)
+  end
+  if run.due_ms and run.outcome == "postponed" then
+    return "it is postponed until " .. cli.format_time(run.due_ms)
   end
   if run.due_ms then
     local subject = run.attempt > 0 and "its retry" or "it"

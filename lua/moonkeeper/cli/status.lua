@@ -147,6 +147,11 @@ local function print_task_kinds(kinds)
       }
     end
   )
+  for _, kind in ipairs(kinds) do
+    if kind.hold then
+      cli.printf("%s (queue %s) is held by task %s until %s", kind.kind, kind.queue, kind.hold.id, cli.format_time(kind.hold.until_ms))
+    end
+  end
 end
 
 -- Returns true if a kind has waiting work that no reachable node executes.

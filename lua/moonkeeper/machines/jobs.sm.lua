@@ -5,18 +5,19 @@
 --   queued   -> running                  exchange
 --   queued   -> canceled, skipped        cancel; a pause or removal of a serial kind
 --   running  -> done, failed, canceled   the result of the attempt
---   running  -> queued                   for a retry, or because the attempt never started
+--   running  -> queued                   for a retry or postponement, or because the attempt never started
 --   finished -> queued                   retry
 --   queued, finished -> done             the late success of an attempt that was considered lost
 --
 -- A run has these fields, by state. Versions before 2 can also have set name, is_invalid and loss.
 --
 --   always      kind, sequence, state, attempt, submitted_ms, failures, earlier, input_bytes, output_bytes;
---               from the submission: key, keep, retries, timeout_ms, placement, owner
+--               from the submission: key, concurrency_key, keep, retries, timeout_ms, placement, owner
 --   serial      slot, slot_ms, expires_ms, requested_by
 --   attempted   node, token, started_ms; after the result: outcome, error, code, signal, duration_ms, lost
---   unfinished  avoid, is_last and has_retries, which place the next attempt
---   queued      timer and due_ms, or is_in_lane, or ready_ms
+--   unfinished  avoid, is_last and has_retries, which place the next attempt; turn, which replaces sequence
+--               as its position in a lane or class; retry_sequence, see retry()
+--   queued      timer, due_ms and possibly hold, or is_in_lane, or ready_ms
 --   running     lease; once it is asked to end: stop, canceled_by
 --   finished    outcome, ended_ms, canceled_by, shelf, position, bytes
 --
@@ -34,6 +35,9 @@
 --   ranks[rank]             keys of the classes, by priority and then by the age of their first run
 --   ready[key][sequence]    IDs of the runs of a class
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
+--   lanes[kind\nkey][turn]  the same for a concurrency key, preceded by the run that has it; see take_key()
+--   holds[kind][key]        IDs of the postponed runs that hold their kind, the last due first
+--   sweeps[key]             bulk commands that are between two batches; see record_sweep()
 --   leftovers[key]          names of the removed serial kinds that are still running; see find_leftover()
 --   attempts[lease][id]     tokens of the attempts that are lost if that lease ends
 --   workers[node]           { version, slots, load, stops, claims }
@@ -71,6 +75,8 @@ local ARGS_LEVELS_MAX <const> = 16
 local PACKED_ARGS_BYTES_MAX <const> = 300 * 1024
 local DEFAULT_DOUBLINGS_MAX <const> = 10 -- of the retry delay, if the policy has no retry_max_ms
 local REMOVALS_MAX = 50 -- number of later removals after which a removed kind is forgotten
+local KEY_OWNER <const> = 0 -- position in a lane of the run that has the concurrency key
+local SWEEP_MS <const> = 60000 -- time after a batch in which its client may send the next one
 local WALL_CHECK_MS = 60000 -- The wall clock can be stepped while a timer is pending.
 
 -- These keep a request within its instruction limit and a reply within its size limit.
@@ -132,10 +138,12 @@ local TABLES = {
   "shelf_ranks",
   "shelved",
   "leftovers",
+  "holds",
+  "sweeps",
 }
 
 -- The tables of a queue whose members are tables themselves; see edit_group().
-local GROUPED = { "ready", "lanes", "attempts", "shelved" }
+local GROUPED = { "ready", "lanes", "holds", "attempts", "shelved" }
 
 -- Fails the request. A variable number of arguments anywhere in this file would make metering
 -- examine every instruction (src/machine/sandbox/cost.h).
@@ -223,6 +231,7 @@ local function open_context(st, name, meta)
     shelves = {},
     ready = {},
     lanes = {},
+    holds = {},
     attempts = {},
     shelved = {},
     notices = mk.array {},
@@ -561,9 +570,54 @@ local function classes_of(queue, kind)
 end
 
 -- Returns a key of st.timers, which sorts by clock and then by due time. `clock` is "c" for cluster
--- time or "w" for the wall clock.
+-- time or "w" for the wall clock. Runs that are due together keep the order of their submission.
 local function timer_key(ctx, run, clock, due_ms)
-  return format("%s%013x%x/%s", clock, due_ms, run.sequence, ctx.name)
+  return format("%s%013x%012x/%s", clock, due_ms, run.sequence, ctx.name)
+end
+
+-- Returns the key in `lanes` for a run that is serial or has a concurrency key.
+local function lane_key(run)
+  return run.slot and run.kind or run.kind .. "\n" .. run.concurrency_key
+end
+
+-- Returns true if a run has its concurrency key, which it takes if that is free. Otherwise, the run
+-- joins the end of the key's lane. Each gets a new turn, so that a run that has waited for its key
+-- goes behind the ready runs of other keys.
+local function take_key(ctx, id, run)
+  local lane = edit_group(ctx, "lanes", lane_key(run))
+  local owner = lane[KEY_OWNER]
+  if owner == id then
+    return true
+  end
+  run.turn = next_sequence(ctx)
+  lane[owner and run.turn or KEY_OWNER] = id
+  return not owner
+end
+
+-- Copies the hold that ends last to the record of its kind. `held_ms` is the start of the first hold since
+-- the kind has last finished a run without being held.
+local function update_hold(ctx, run)
+  local kind = kind_of(ctx, run)
+  local key, id = first_entry(edit_group(ctx, "holds", run.kind))
+  if key then
+    kind.hold = { id = id, until_ms = 2 * TIME_MS_MAX - tonumber(key:sub(1, 13), 16) }
+    kind.held_ms = kind.held_ms or ctx.wall_ms
+  else
+    kind.hold, kind.released_ms = nil, ctx.wall_ms
+  end
+end
+
+-- Keeps the runs of a kind from starting for as long as this one has its timer.
+local function add_hold(ctx, id, run)
+  run.hold = format("%013x%s", 2 * TIME_MS_MAX - run.due_ms, id)
+  edit_group(ctx, "holds", run.kind)[run.hold] = id
+  update_hold(ctx, run)
+end
+
+local function remove_hold(ctx, run)
+  edit_group(ctx, "holds", run.kind)[run.hold] = nil
+  run.hold = nil
+  update_hold(ctx, run)
 end
 
 -- Adds a run to its class, from which nodes can claim it.
@@ -584,7 +638,7 @@ local function make_ready(ctx, id, run)
     end
   end
   ctx.classes[key].count = ctx.classes[key].count + 1
-  edit_group(ctx, "ready", key)[run.sequence] = id
+  edit_group(ctx, "ready", key)[run.turn or run.sequence] = id
   if run.submitted_ms ~= ctx.wall_ms then
     run.ready_ms = ctx.wall_ms
   end
@@ -596,12 +650,16 @@ local function dequeue(ctx, run)
   kind.queued = kind.queued - 1
   if run.timer then
     ctx.st.timers[run.timer], kind.delayed = nil, kind.delayed - 1
+    if run.hold then
+      remove_hold(ctx, run)
+    end
   elseif run.is_in_lane then
-    edit_group(ctx, "lanes", run.kind)[run.sequence] = nil
+    edit_group(ctx, "lanes", lane_key(run))[run.turn or run.sequence] = nil
   else
     local key = class_key(run)
     local class = edit_record(ctx, "classes", key)
-    class.count, edit_group(ctx, "ready", key)[run.sequence] = class.count - 1, nil
+    class.count = class.count - 1
+    edit_group(ctx, "ready", key)[run.turn or run.sequence] = nil
   end
   run.timer, run.is_in_lane, run.due_ms, run.ready_ms = nil, nil, nil, nil
 end
@@ -628,6 +686,8 @@ local function enqueue(ctx, id, run)
     run.is_in_lane, run.timer, edit_group(ctx, "lanes", run.kind)[run.sequence] = true, nil, id
   elseif run.timer then
     ctx.st.timers[run.timer], kind.delayed = id, (kind.delayed or 0) + 1
+  elseif run.concurrency_key and not take_key(ctx, id, run) then
+    run.is_in_lane = true
   else
     make_ready(ctx, id, run)
   end
@@ -641,12 +701,29 @@ local function requeue(ctx, id)
   enqueue(ctx, id, run)
 end
 
+-- Passes the concurrency key of a run, if it has the key, to the next run in the lane.
+local function release_key(ctx, id, run)
+  local lane = edit_group(ctx, "lanes", lane_key(run))
+  if lane[KEY_OWNER] ~= id then
+    return
+  end
+  lane[KEY_OWNER] = nil
+  local _, next_id = first_entry(lane)
+  if next_id then
+    requeue(ctx, next_id)
+  end
+end
+
 -- Ends and stores a run that is in no index.
 function finish_run(ctx, id, run, outcome, reason)
   local kind = kind_of(ctx, run)
   run.state, run.outcome, run.ended_ms, run.error =
     STATE_OF[outcome], outcome, ctx.wall_ms, reason or run.error
   run.stop, run.avoid, run.is_last, run.has_retries, run.due_ms = nil, nil, nil, nil, nil
+  run.turn, run.retry_sequence = nil, nil
+  if not kind.hold then
+    kind.held_ms = nil
+  end
   count_outcome(kind, outcome, 1)
   kind.last = { outcome = outcome, slot_ms = run.slot_ms, ended_ms = ctx.wall_ms, reason = reason }
   if run.state == "failed" then
@@ -666,6 +743,9 @@ function finish_run(ctx, id, run, outcome, reason)
     end
   end
   shelve(ctx, id, run)
+  if run.concurrency_key then
+    release_key(ctx, id, run)
+  end
   -- The end of the current run of a serial kind releases the next one in its lane.
   if not kind.current or kind.current.id ~= id then
     return
@@ -914,7 +994,7 @@ end
 -- Returns how many more runs of a kind may start.
 local function count_startable(queue, kind)
   local policy = kind.policy
-  if kind.pause and not policy.overlap then
+  if kind.hold or kind.pause and not policy.overlap then
     return 0
   end
   if find_leftover(queue, kind) then
@@ -1046,7 +1126,45 @@ local function undo_attempt(ctx, id, run)
   enqueue(ctx, id, run)
 end
 
--- Applies the result of the latest attempt to a run that is in no index.
+-- An outage ends when the run that has failed last is postponed, or an operator disposes of it.
+local function dismiss_outage(kind, id)
+  if kind.failure and kind.failure.id == id then
+    kind.outage = nil
+  end
+end
+
+-- Queues a run again after an attempt that has not succeeded.
+local function queue_next_attempt(ctx, id, run, result, delay_ms)
+  -- No retention limit covers queued runs, so they must not grow while the queue is full.
+  store_output(ctx, id, run, ctx.is_full and {} or result)
+  if ctx.is_full then
+    run.error = nil
+  end
+  run.outcome = result.outcome
+  if delay_ms > 0 then
+    run.timer, run.due_ms = timer_key(ctx, run, "c", ctx.now_ms + delay_ms), ctx.wall_ms + delay_ms
+  end
+  enqueue(ctx, id, run)
+end
+
+-- Applies the result { outcome = "postponed", delay_ms, hold_kind } to a run that is in no index.
+local function postpone(ctx, id, run, result)
+  local kind = kind_of(ctx, run)
+  kind.busy_ms = ctx.wall_ms -- The attempt has not hung, so the time until overdue_ms starts again.
+  dismiss_outage(kind, id)
+  -- If they kept their places, runs that are postponed again and again could starve all later ones.
+  if not result.hold_kind then
+    run.turn = next_sequence(ctx)
+  end
+  queue_next_attempt(ctx, id, run, result, math.min(result.delay_ms, TIME_MS_MAX))
+  if result.hold_kind and run.timer then
+    add_hold(ctx, id, run)
+    ctx.runs[id] = run
+  end
+end
+
+-- Applies the result of the latest attempt to a run that is in no index. A failure with `is_final` is the
+-- verdict of the work on its own run, which says nothing about the node or the kind.
 local function conclude(ctx, id, run, result)
   local kind = kind_of(ctx, run)
   local outcome = result.outcome
@@ -1074,6 +1192,10 @@ local function conclude(ctx, id, run, result)
     end
   elseif run.stop then
     outcome, run.error = run.stop.outcome, run.stop.reason
+  elseif outcome == "postponed" then
+    return postpone(ctx, id, run, result)
+  elseif result.is_final then
+    kind.failed_attempts = (kind.failed_attempts or 0) + 1
   else
     if outcome ~= "interrupted" then
       blame_node(ctx, id, run)
@@ -1084,7 +1206,7 @@ local function conclude(ctx, id, run, result)
     delay_ms = charge_failure(ctx, run, result)
   end
 
-  if outcome ~= "ok" and outcome ~= "canceled" then
+  if outcome ~= "ok" and outcome ~= "canceled" and not result.is_final then
     kind.failure = {
       id = id,
       outcome = outcome,
@@ -1100,17 +1222,7 @@ local function conclude(ctx, id, run, result)
   end
 
   if delay_ms then
-    -- No retention limit covers queued runs, so they must not grow while the queue is full.
-    store_output(ctx, id, run, ctx.is_full and {} or result)
-    if ctx.is_full then
-      run.error = nil
-    end
-    run.outcome = outcome
-    if delay_ms > 0 then
-      run.timer, run.due_ms =
-        timer_key(ctx, run, "c", ctx.now_ms + delay_ms), ctx.wall_ms + delay_ms
-    end
-    enqueue(ctx, id, run)
+    queue_next_attempt(ctx, id, run, result, delay_ms)
   else
     store_output(ctx, id, run, result)
     finish_run(ctx, id, run, outcome)
@@ -1169,6 +1281,92 @@ local function apply_result(ctx, result)
     -- The node repeats a result only if it has missed the reply, and with it the notice.
     notify(ctx, id, run, run.outcome)
   end
+end
+
+-- ---- cancellation --------------------------------------------------------------------------------
+
+-- Cancels an unfinished run. Only finished runs have a shelf.
+local function cancel(ctx, id, run, user)
+  if run.shelf then
+    return false
+  end
+  dismiss_outage(kind_of(ctx, run), id)
+  run.canceled_by = user
+  stop_run(ctx, id, run, "canceled", "canceled by " .. user)
+end
+
+-- Deletes a run that is not running.
+local function purge(ctx, id, run, user)
+  if run.state == "running" then
+    return false
+  end
+  dismiss_outage(kind_of(ctx, run), id)
+  cancel(ctx, id, run, user)
+  delete_run(ctx, id, run)
+  -- The nodes delete its output.
+  if run.attempt > 0 then
+    kind_of(ctx, run).purge_index = ctx.meta.index
+  end
+end
+
+-- A bulk command takes one batch per request. If it cancels or purges queued runs, it is a *sweep*. A run
+-- must not start because the sweep has yet to reach it, so a claim applies the command to such a run.
+local SWEEP_ACTIONS = { cancel = cancel, purge = purge }
+
+local function sweep_key(kind, owner)
+  return (kind or "") .. "\n" .. (owner or "")
+end
+
+-- Records that the selection `args` has been handled up to the ID `after`, or entirely if that is nil.
+-- Returns the number of runs that claims have handled since the previous batch.
+local function record_sweep(ctx, verb, args, after)
+  local key = sweep_key(args.kind, args.owner)
+  local previous = args.after and ctx.q.sweeps[key]
+  local count = previous and previous.count or 0
+  ctx.q.sweeps[key] = after
+    and {
+      verb = verb,
+      user = args.user,
+      after = after,
+      sequence = previous and previous.sequence or ctx.info.sequence,
+      until_ms = ctx.now_ms + SWEEP_MS,
+      count = 0,
+    }
+  return count
+end
+
+-- Returns true if a sweep has yet to reach a run that was queued before it began.
+local function is_ahead_of(ctx, sweep, id, run)
+  local is_older = (run.retry_sequence or run.sequence) <= sweep.sequence
+  return is_older and id > sweep.after and ctx.now_ms < sweep.until_ms
+end
+
+-- Applies the command of a sweep to a ready run. Returns false if no sweep selects the run.
+local function try_sweep(ctx, id)
+  local run = load_run(ctx, id)
+  for _, key in ipairs {
+    sweep_key(run.kind, nil),
+    sweep_key(nil, nil),
+    sweep_key(run.kind, run.owner),
+    sweep_key(nil, run.owner),
+  } do
+    local sweep = ctx.q.sweeps[key]
+    if sweep and is_ahead_of(ctx, sweep, id, run) then
+      sweep.count = sweep.count + 1
+      SWEEP_ACTIONS[sweep.verb](ctx, id, run, sweep.user)
+      return true
+    end
+  end
+  return false
+end
+
+-- Deletes the first sweep if its client has abandoned it. Returns true if there may be others.
+local function prune_sweeps(ctx)
+  local key, sweep = first_entry(ctx.q.sweeps)
+  if key and ctx.now_ms >= sweep.until_ms then
+    ctx.q.sweeps[key] = nil
+  end
+  return key ~= nil
 end
 
 -- ---- submission ----------------------------------------------------------------------------------
@@ -1239,6 +1437,7 @@ local FIELDS = {
   queue = NAME,
   kind = NAME,
   key = NAME,
+  concurrency_key = NAME,
   user = NAME,
   nodes = NAMES,
   labels = NAMES,
@@ -1312,6 +1511,7 @@ local function new_run(ctx, id, args)
     sequence = next_sequence(ctx),
     attempt = 0,
     key = args.key,
+    concurrency_key = args.concurrency_key,
     submitted_ms = ctx.wall_ms,
     keep = args.keep,
     retries = args.retries,
@@ -1320,6 +1520,10 @@ local function new_run(ctx, id, args)
     slot = args.slot,
   }
   local placement = { nodes = args.nodes, labels = args.labels, exclusive = args.exclusive }
+  -- The loss of an attempt can pass its key on, so the attempt must have stopped by then.
+  if args.concurrency_key and args.exclusive == nil then
+    placement.exclusive = true
+  end
   -- An empty table takes one byte.
   if mk.size(placement) > 1 then
     run.placement = copy(placement)
@@ -1626,6 +1830,7 @@ end
 local function claim(ctx, worker, args)
   local claimed = mk.array {}
   local ids = {}
+  local has_sweeps = prune_sweeps(ctx)
   for number, wanted in ipairs(args.wanted) do
     local class = edit_record(ctx, "classes", wanted.class)
     local count = class
@@ -1636,8 +1841,10 @@ local function claim(ctx, worker, args)
         break
       end
       count = count - 1
-      local run = begin_attempt(ctx, id, args.node, wanted.lease)
-      run.wanted, claimed[#claimed + 1], ids[#ids + 1] = number, run, id
+      if not (has_sweeps and try_sweep(ctx, id)) then
+        local run = begin_attempt(ctx, id, args.node, wanted.lease)
+        run.wanted, claimed[#claimed + 1], ids[#ids + 1] = number, run, id
+      end
     end
   end
   if ids[1] then
@@ -1878,6 +2085,9 @@ local function operator_command(verb, act)
   return queue_command("id kind state after user owner", function(ctx, args)
     local user = user_of(ctx, args)
     local count = 0
+    if args.owner ~= nil and not is_name(args.owner) then
+      raise("invalid", "owner must be %s", NAME[DESCRIPTION])
+    end
     if args.id ~= nil then
       local run = copy(require_run(ctx.q, args))
       local state = run.state
@@ -1898,25 +2108,12 @@ local function operator_command(verb, act)
       end
       return count == BATCH_MAX
     end)
+    if SWEEP_ACTIONS[verb] and (args.state or "queued") == "queued" then
+      args.user = user
+      count = count + record_sweep(ctx, verb, args, after)
+    end
     return { count = count, next = after }
   end)
-end
-
--- An outage ends when an operator disposes of the run that has failed last.
-local function dismiss_outage(kind, id)
-  if kind.failure and kind.failure.id == id then
-    kind.outage = nil
-  end
-end
-
--- Cancels an unfinished run. Only finished runs have a shelf.
-local function cancel(ctx, id, run, user)
-  if run.shelf then
-    return false
-  end
-  dismiss_outage(kind_of(ctx, run), id)
-  run.canceled_by = user
-  stop_run(ctx, id, run, "canceled", "canceled by " .. user)
 end
 
 -- Queues a finished task again, with all of its retries. Version 1 has set `is_invalid` in imported
@@ -1930,21 +2127,8 @@ local function retry(ctx, id, run)
   end
   unshelve(ctx, run)
   run.failures, run.lost, run.canceled_by = nil, nil, nil
+  run.retry_sequence = next_sequence(ctx) -- An earlier sweep must treat the run as a new one.
   enqueue(ctx, id, run)
-end
-
--- Deletes a run that is not running.
-local function purge(ctx, id, run, user)
-  if run.state == "running" then
-    return false
-  end
-  dismiss_outage(kind_of(ctx, run), id)
-  cancel(ctx, id, run, user)
-  delete_run(ctx, id, run)
-  -- The nodes delete its output.
-  if run.attempt > 0 then
-    kind_of(ctx, run).purge_index = ctx.meta.index
-  end
 end
 
 -- { kind, user } -> { changed }. A change invalidates what the producer has decided without knowing of it.
@@ -2000,6 +2184,9 @@ local PRIVATE_FIELDS = {
   "keep",
   "is_last",
   "has_retries",
+  "turn",
+  "retry_sequence",
+  "hold",
 }
 
 -- Returns an mk.Run.
@@ -2022,6 +2209,25 @@ local function describe_run(queue, id, stored)
   return run
 end
 
+-- Returns { reason = "concurrency_key" or "hold", id, until_ms } if another task keeps a task that is due
+-- from starting. A user who sees only the runs of `owner` does not get the ID of anyone else's.
+local function find_obstacle(queue, run, owner)
+  if run.state ~= "queued" or run.timer or run.slot then
+    return nil
+  end
+  local obstacle
+  local hold = queue.kinds[run.kind].hold
+  if run.is_in_lane then
+    obstacle = { reason = "concurrency_key", id = queue.lanes[lane_key(run)][KEY_OWNER] }
+  elseif hold then
+    obstacle = { reason = "hold", id = hold.id, until_ms = hold.until_ms }
+  end
+  if obstacle and owner ~= nil and queue.runs[obstacle.id].owner ~= owner then
+    obstacle.id = nil
+  end
+  return obstacle
+end
+
 -- { id or key, kind, finished } -> mk.Run. With `finished`, the result is { version = 1 } until the run has
 -- finished, so that a blocking query can wait for that.
 local function get_run(queue, args)
@@ -2032,7 +2238,9 @@ local function get_run(queue, args)
   if args.finished and not run.shelf then
     return { version = 1 }
   end
-  return describe_run(queue, args.id, run)
+  local description = describe_run(queue, args.id, run)
+  description.waits_for = find_obstacle(queue, run, args.owner)
+  return description
 end
 
 -- { id } -> { token }, or {} if the run has no running attempt. Every node runs this query for each write
@@ -2166,6 +2374,7 @@ local function summarize(st, args, meta)
           kind = name,
           is_serial = is_serial,
           pause = kind.pause,
+          hold = kind.hold,
           queued = kind.queued,
           delayed = kind.delayed or 0,
           running = kind.running,
@@ -2186,7 +2395,7 @@ local function summarize(st, args, meta)
 end
 
 -- { node, limit, after } -> { workers, stops, classes, next }: what a node needs in order to choose runs.
--- `all` includes the kinds that have reached their concurrency or wait for a leftover.
+-- `all` includes the kinds that have reached their concurrency, are held or wait for a leftover.
 local function poll(queue, args)
   local reply = { workers = {}, classes = mk.array {} }
   local count = 0
@@ -2282,9 +2491,11 @@ return {
     if from < 3 then
       migrate_retention(st)
     end
-    if from < 4 then
-      for _, queue in pairs(st.queues) do
-        queue.leftovers = {}
+    for _, queue in pairs(st.queues) do
+      for _, name in ipairs(TABLES) do
+        if not queue[name] then
+          queue[name] = {}
+        end
       end
     end
   end,

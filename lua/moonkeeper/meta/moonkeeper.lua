@@ -885,7 +885,7 @@ function mk.queue(name) end
 -- progress are not affected. Make the first call in the main chunk. Only one app may define the kinds of
 -- a queue.
 ---@param kind string|table<string, table|function|false> a name, or several definitions by name
----@param definition table|(async fun(args: any, run: table): any, any)|nil a function, or a table with the settings of a [task kind](../../scripts/tasks.md#configuring-tasks), `lease_ms`, and `run` (a function) instead of `handler`
+---@param definition table|(async fun(args: any, run: mk.Attempt): any, any)|nil a function, or a table with the settings of a [task kind](../../scripts/tasks.md#configuring-tasks), `lease_ms`, and `run` (a function) instead of `handler`
 function Queue:define(kind, definition) end
 
 -- Replaces the options of the queue on this node.
@@ -914,6 +914,13 @@ function Queue:get(id) end
 ---@return mk.Run? run, mk.Error? err
 function Queue:find(kind, key) end
 
+-- Returns a page of tasks, in the order of their IDs as text. Pass `next` as `after` until it is nil. A
+-- user who may only submit gets its own tasks. Errors: `not_found` (unknown kind), `invalid`.
+---@async
+---@param opts mk.TaskListOptions?
+---@return mk.Run[]? runs, mk.Error? err, string? next
+function Queue:list(opts) end
+
 -- Waits until a task has finished, whether or not it has succeeded, and returns it.
 ---@async
 ---@param id string
@@ -934,6 +941,31 @@ function Queue:cancel(id, opts) end
 ---@param opts mk.RetryOptions?
 ---@return true? ok, mk.Error? err
 function Queue:retry(id, opts) end
+
+-- The second argument of a task's function. That of a cron job has no methods.
+---@class mk.Attempt
+---@field id string Task ID.
+---@field kind string Kind of task.
+---@field attempt integer Number of this attempt, from 1. Postponed attempts count too.
+---@field token integer Fencing token of this attempt.
+local Run = {}
+
+-- Cancels this attempt, and queues the task again after `ms` without using a retry.
+---@param ms number
+---@param opts mk.PostponeOptions?
+function Run:postpone(ms, opts) end
+
+-- Cancels this attempt, and fails the task without further retries.
+---@param reason string|mk.Error the `error` of the task
+function Run:fail(reason) end
+
+---@class mk.PostponeOptions
+---@field hold_kind boolean? Start no task of this kind until this one is due or canceled.
+
+---@class mk.TaskListOptions
+---@field kind string? Only tasks of this kind.
+---@field state "queued"|"running"|"done"|"failed"|"canceled"|nil Only tasks in this state.
+---@field after string? The value `next` of the previous page.
 
 -- Options with the same names as [settings of tasks](../../scripts/tasks.md#configuring-tasks) have their meaning.
 ---@class mk.QueueOptions: mk.Options
@@ -956,6 +988,7 @@ function Queue:retry(id, opts) end
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
 ---@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task. A limited user gets `conflict` unless that task is its own.
+---@field concurrency_key string? Tasks of one kind with the same key, of 1 to 255 bytes, run [one at a time, in order](../../scripts/tasks.md#one-task-at-a-time-for-each-account).
 ---@field keep boolean? Retain the finished task as if it had an idempotency key, so that a busy queue does not delete it before you call `wait`.
 ---@field fence (mk.Holder|{token: integer, key: string}|false)? As in `mk.raft.propose`.
 ---@field argv string[]? Overrides the setting of the kind.
@@ -971,7 +1004,7 @@ function Queue:retry(id, opts) end
 ---@field state "queued"|"running"|"done"|"failed"|"canceled"|"skipped" Current state. Only a cron run can be "skipped".
 ---@field attempt integer Number of attempts so far. The following fields describe the latest one.
 ---@field node string? Node that ran the attempt.
----@field outcome "ok"|"failed"|"timeout"|"interrupted"|"canceled"|"killed"|"skipped"|"missed"|nil How the attempt ended.
+---@field outcome "ok"|"failed"|"postponed"|"timeout"|"interrupted"|"canceled"|"killed"|"skipped"|"missed"|nil How the attempt ended.
 ---@field lost boolean? True if the node failed during the attempt, whose effect is therefore unknown.
 ---@field result any Return value of the function, up to 64 KiB.
 ---@field error string? Cause of the failure, unless `code` or `signal` gives it.
@@ -985,6 +1018,7 @@ function Queue:retry(id, opts) end
 ---@field duration_ms integer? Duration of the attempt.
 ---@field token integer? Fencing token of the attempt.
 ---@field key string? Idempotency key.
+---@field concurrency_key string? Concurrency key.
 ---@field owner string? User who submitted the task, unless that was an administrator or a script.
 ---@field canceled_by string? User who canceled the run.
 ---@field [string] any Private fields.

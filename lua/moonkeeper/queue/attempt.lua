@@ -23,6 +23,7 @@ local exec = require "moonkeeper.api.exec"
 local fence = require "moonkeeper.api.lease.fence"
 local own_lease = require "moonkeeper.queue.own_lease"
 local program = require "moonkeeper.work.program"
+local verdicts = require "moonkeeper.queue.verdicts"
 
 local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
@@ -48,6 +49,7 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
 ---@field pending_success table? The ending of a function that has returned, if its task succeeds too.
+---@field has_verdict boolean? Whether the function has called run:postpone or run:fail.
 ---@field result table? The argument for the state machine.
 local Attempt = {}
 Attempt.__index = Attempt
@@ -82,9 +84,8 @@ local function describe_run(self)
   return self.executor.queue.hooks.describe(self.run)
 end
 
--- Returns the text of an error in a form that may be replicated.
----@param self queue.Attempt
-local function describe_error(self, err)
+--- Returns the text of an error in a form that may be replicated.
+function Attempt:describe_error(err)
   local text = core.public_error(describe_run(self), err)
   if #text <= ERROR_BYTES_MAX then
     return text
@@ -115,6 +116,18 @@ end
 ---@param self queue.Attempt
 local function is_interrupted(self)
   return self:is_lost() or core.outcome(self.work) == "interrupted"
+end
+
+--- Stops the work at its own request, and raises the cancellation if the caller is part of it. If the
+--- attempt is being stopped already, the request is probably a reaction to that, as in
+--- `if not pcall(send) then run:fail(...) end`. It then only rules out a success.
+function Attempt:end_with(verdict)
+  self.has_verdict = true
+  if core.is_canceled(self.work) or is_interrupted(self) then
+    verdict = self.session:describe_interruption(self)
+  end
+  self:stop(verdict)
+  core.check()
 end
 
 ---@param self queue.Attempt
@@ -152,11 +165,13 @@ local function call_function(self, input)
   if is_cron_job and self.session.is_exclusive then
     exclusive_jobs[core.current()] = true
   end
-  self.started_ms = core.now_ms()
-  local result, err = self.definition.run(
-    input.args,
+  local handle =
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
-  )
+  if not is_cron_job then
+    verdicts.offer(handle, self)
+  end
+  self.started_ms = core.now_ms()
+  local result, err = self.definition.run(input.args, handle)
   -- A function that also serves a subscription may return a request to retry, which is a failure
   -- here.
   if getmetatable(result) == Retry then
@@ -164,7 +179,7 @@ local function call_function(self, input)
   end
   if not result and err then
     core.observe_failure(describe_run(self), err)
-    return { outcome = "failed", error = describe_error(self, err) }, err
+    return { outcome = "failed", error = self:describe_error(err) }, err
   end
   -- A function that finishes despite a planned stop can still succeed. Any other ending stands.
   if not self.ending or self.ending.is_planned then
@@ -236,6 +251,20 @@ local function spawn_program(self, spec, values, env)
   return true
 end
 
+-- Returns the ending for the exit code of a program, which is nil after a signal.
+local function interpret_exit(definition, code)
+  if code == 0 then
+    return { outcome = "ok" }
+  end
+  if code and code == definition.postpone_code then
+    return { outcome = "postponed", delay_ms = definition.retry_ms }
+  end
+  if code and code == definition.fail_code then
+    return { outcome = "failed", is_final = true }
+  end
+  return { outcome = "failed" }
+end
+
 -- Runs the program, and returns the ending. Returns nil if the program has not started or was
 -- interrupted.
 ---@param self queue.Attempt
@@ -262,7 +291,7 @@ local function run_program(self, input)
   if status.signal and self:is_lost() then
     return nil
   end
-  return { outcome = status.code == 0 and "ok" or "failed" }
+  return interpret_exit(self.definition, status.code)
 end
 
 -- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has
@@ -279,7 +308,7 @@ local function run_to_ending(self, fn, ...)
   end
   local ending = result
   if not ok then
-    ending = { outcome = "failed", error = describe_error(self, result) }
+    ending = { outcome = "failed", error = self:describe_error(result) }
     err = ending.error
   end
   self.ending = self.ending or ending
@@ -327,7 +356,7 @@ end
 -- too. That overrides a stop that arrived too late to interrupt any of them.
 ---@param self queue.Attempt
 local function confirm_success(self)
-  if not self.pending_success then
+  if not self.pending_success or self.has_verdict then
     return
   end
   local outcome = core.outcome(self.work)
@@ -365,7 +394,7 @@ local function wait_for_work(self)
   confirm_success(self)
   -- The work was killed for its CPU time, or one of its tasks has failed.
   if err and not self.ending and not is_interrupted(self) then
-    self.ending = { outcome = "failed", error = describe_error(self, err) }
+    self.ending = { outcome = "failed", error = self:describe_error(err) }
   end
 end
 
@@ -385,7 +414,7 @@ local function conclude_program(self, result)
     result.is_output_cut = true
   end
   result.output = config.conceal(result.output) -- The result is replicated.
-  self.log:close(result.outcome == "ok")
+  self.log:close(result.outcome == "ok" or result.outcome == "postponed")
 end
 
 --- Passes the result to the executor. The work must have ended or never begun. Further calls have

@@ -11,7 +11,7 @@ local HELP = {
   tasks_running = "Number of running tasks in the cluster.",
   tasks_paused = "Whether the kind is paused.",
   tasks_retained_failures = "Number of failed tasks that have not been retried, purged or evicted.",
-  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause.",
+  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause or hold.",
   tasks_evicted_total = "Number of failed tasks in the cluster that a retention limit has deleted.",
 }
 
@@ -90,7 +90,7 @@ function metrics.export_kind(status)
     set("tasks_last_success_timestamp_seconds", shared, record.succeeded_ms // 1000)
   end
   local age_ms = 0
-  if record.oldest_ms and not record.pause then
+  if record.oldest_ms and not record.pause and not record.hold then
     age_ms = math.max(0, core.median_wall_ms() - record.oldest_ms)
   end
   set("tasks_oldest_queued_seconds", own, age_ms / 1000)

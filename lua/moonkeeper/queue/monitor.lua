@@ -34,7 +34,7 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 ---@field is_full boolean Whether submissions are rejected.
 ---@field overdue_ms integer? The setting of the kind.
 ---@field is_late boolean? Whether runs have waited or run for longer than overdue_ms.
----@field is_overdue fun(left_ms: number): boolean True if no time is left and the kind is not paused.
+---@field is_overdue fun(left_ms: number): boolean True if no time is left and the kind is neither paused nor held.
 
 ---@class queue.Monitor
 ---@field queue queue.Queue
@@ -191,7 +191,7 @@ end
 
 -- Returns the time that the ready or running work of a kind has left until `overdue_ms`. Ready runs
 -- count from the start of the longest wait. Running ones count from the time at which the kind
--- became busy or last succeeded. The end of a pause restarts both counts.
+-- became busy or last succeeded. The end of a pause or hold restarts both counts.
 local function time_left_ms(record, overdue_ms)
   local since_ms = record.oldest_ms or math.huge
   if record.running > 0 and record.busy_ms then
@@ -199,7 +199,7 @@ local function time_left_ms(record, overdue_ms)
     since_ms = math.min(since_ms, progress_ms)
   end
   local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
-  return math.max(since_ms, resumed_ms) + overdue_ms - core.median_wall_ms()
+  return math.max(since_ms, resumed_ms, record.released_ms or 0) + overdue_ms - core.median_wall_ms()
 end
 
 -- Passes the status of a kind to the hook `examine`, and updates its entry in `deadlines`. Returns
@@ -219,7 +219,7 @@ local function examine_kind(self, name, members, quota)
       self.deadlines[name] = math.min(self.deadlines[name] or math.huge, core.now_ms() + left_ms)
       self.wake:set()
     end
-    return left_ms <= 0 and not record.pause
+    return left_ms <= 0 and not record.pause and not record.hold
   end
   ---@type queue.KindStatus
   local status = {

@@ -15,6 +15,7 @@ local program = require "moonkeeper.work.program"
 local NO_KIND = "(none)"
 local STRANDED_MS = 5000 -- default of overdue_ms for tasks that no node accepts
 local OUTAGE_MS = 30000 -- default of overdue_ms for an outage
+local LONG_HOLD_MS = 300000 -- duration from which a hold, or a series of them, is a warning
 -- time for which a failure or an eviction is reported despite later successes
 local RECENT_MS = 3600000
 local FINAL_STATES = { done = true, failed = true, canceled = true }
@@ -108,7 +109,7 @@ local function has_long_outage(status)
   end
   local limit_ms = status.overdue_ms or OUTAGE_MS
   if outage.last_ms - outage.first_ms >= limit_ms then
-    return status.is_overdue(0) -- true unless the kind is paused
+    return status.is_overdue(0) -- true unless the kind is paused or held
   end
   -- A running attempt may still succeed, so the time since the last failure does not count yet.
   -- After many failures it does count, but the limit is then at least twice the duration of the
@@ -178,6 +179,26 @@ local function check_overdue(status)
     remedy = ("See %s. Remove the cause, or use %s"):format(
       format_command(status, "list --kind"),
       format_command(status, "pause")
+    ),
+  }
+end
+
+local function check_hold(status)
+  local record = status.record
+  local hold = record.hold
+  if not hold or record.pause or hold.until_ms - record.held_ms < LONG_HOLD_MS then
+    return nil
+  end
+  return {
+    severity = "warning",
+    cause = ("tasks %s are held until %s, because task %s was postponed with hold_kind"):format(
+      describe_kind(status),
+      os.date("!%Y-%m-%dT%H:%M:%SZ", hold.until_ms // 1000),
+      hold.id
+    ),
+    remedy = ("Wait, or end the hold with %s and then %s"):format(
+      format_command(status, "cancel", hold.id),
+      format_command(status, "retry", hold.id)
     ),
   }
 end
@@ -288,6 +309,7 @@ function reporting.examine(status)
     return problems
   end
   add("overdue", check_overdue(status))
+  add("held", check_hold(status))
   add("failed", check_failed_tasks(status))
   add("evicted", check_evicted_tasks(status))
   add("keys", check_evicted_key(status))

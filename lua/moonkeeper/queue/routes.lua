@@ -2,6 +2,7 @@
 local Store = require "moonkeeper.queue.store"
 local core = require "moonkeeper.core"
 local http = require "moonkeeper.api.http"
+local names = require "moonkeeper.util.names"
 local output_stream = require "moonkeeper.queue.output_stream"
 
 local WAIT_MS_MAX = 60000
@@ -17,6 +18,8 @@ local UNAVAILABLE = 503
 local ROUTE_OPTIONS =
   { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
 local TEXT = { ["content-type"] = "text/plain", ["x-content-type-options"] = "nosniff" }
+local WAIT_PARAMETERS = { "wait_ms" }
+local LIST_PARAMETERS = { "kind", "state", "after" }
 local STATUSES = {
   invalid = 400,
   rejected = 400,
@@ -48,15 +51,15 @@ local function reject(format, ...)
   return fail(core.error("invalid", format:format(...)))
 end
 
--- Calls handle(request, wait_ms) for a valid request.
-local function route(method, path, handle)
+-- Calls handle(request, wait_ms) for a valid request. `parameters` lists those that its query may have.
+local function route(method, path, parameters, handle)
   http.route(method, path, function(request)
     if not request.authenticated then
       return fail(core.error("denied", "authentication required"), UNAUTHORIZED)
     end
     for name in pairs(request.query) do
-      if name ~= "wait_ms" then
-        return reject "the only query parameter is wait_ms"
+      if not names.is_one_of(name, parameters) then
+        return reject("unknown query parameter; %s", names.suggest(nil, parameters))
       end
     end
     local wait_text = request.query.wait_ms or "0"
@@ -127,6 +130,18 @@ local function submit(queue, options, request, wait_ms)
   return respond(status, reply or { id = created.id, state = created.state })
 end
 
+local function send_list(queue, query)
+  local opts = {}
+  for name, value in pairs(query) do
+    opts[name] = value ~= "" and value or nil -- An empty parameter counts as absent.
+  end
+  local runs, err, after = queue:list(opts)
+  if not runs then
+    return fail(err)
+  end
+  return respond(OK, { tasks = runs, next = after })
+end
+
 local function send_run(queue, id, wait_ms)
   local run, err = fetch_run(queue, id, wait_ms)
   if not run then
@@ -159,17 +174,20 @@ return function(queue, options)
     return
   end
   local path = ("/queues/%s"):format(queue.name)
-  route("POST", path, function(request, wait_ms)
+  route("POST", path, WAIT_PARAMETERS, function(request, wait_ms)
     return submit(queue, options, request, wait_ms)
   end)
-  route("GET", path .. "/*id", function(request, wait_ms)
+  route("GET", path, LIST_PARAMETERS, function(request)
+    return send_list(queue, request.query)
+  end)
+  route("GET", path .. "/*id", WAIT_PARAMETERS, function(request, wait_ms)
     local output_id = request.params.id:match "^(.+)/output$"
     if output_id then
       return send_output(queue, output_id, wait_ms)
     end
     return send_run(queue, request.params.id, wait_ms)
   end)
-  route("DELETE", path .. "/*id", function(request, wait_ms)
+  route("DELETE", path .. "/*id", WAIT_PARAMETERS, function(request, wait_ms)
     local is_canceled, err = queue:cancel(request.params.id)
     if not is_canceled then
       return fail(err)

@@ -4,6 +4,7 @@
 -- reads what it needs from this node's copy of the state.
 local arguments = require "moonkeeper.queue.arguments"()
 local core = require "moonkeeper.core"
+local keys = require "moonkeeper.queue.concurrency_keys"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
@@ -47,6 +48,11 @@ function Store:query(name, args, opts)
   local reply, err = core.request("query", MACHINE, name, args, request_timeout.apply(opts))
   if name == "run" or name == "input" then
     arguments.unpack(reply) -- Large arguments are stored in a packed form.
+  elseif name == "runs" and reply then
+    for _, run in ipairs(reply.runs) do
+      arguments.unpack(run)
+      core.reset_budget()
+    end
   end
   return reply, err
 end
@@ -71,11 +77,30 @@ function Store:pages(name, args)
   end
 end
 
+-- Returns an error if the cluster has nodes that do not know concurrency keys.
+local function check_key_support()
+  if core.cluster_version() >= keys.CLUSTER_VERSION then
+    return nil
+  end
+  -- A node that has just started may have yet to apply the entry that has raised the version.
+  local index, err = core.request "barrier"
+  if not index then
+    return err
+  end
+  if core.cluster_version() < keys.CLUSTER_VERSION then
+    return core.error("rejected", keys.UNSUPPORTED)
+  end
+end
+
 --- Sends a command for this queue, and passes the notices of its reply to `on_notice`. Returns the
 --- reply, or nil and an error. `args` is modified: it gets the queue's name, and a task's large
 --- arguments are packed.
 ---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
 function Store:propose(command, args, opts, is_remote)
+  local refusal = args.concurrency_key and check_key_support()
+  if refusal then
+    return nil, refusal
+  end
   args.queue = self.name
   if args.args then
     arguments.pack(args)

@@ -66,6 +66,8 @@ local OPTIONAL_FIELDS = {
   priority = { type = "integer", min = -1000, max = 1000, default = 0 },
   concurrency = { type = "integer", min = 1 },
   max_queued = { type = "integer", min = 1 },
+  postpone_code = { type = "integer", min = 1, max = 255 },
+  fail_code = { type = "integer", min = 1, max = 255 },
   -- With this setting, a job needs its references only where it may run. Elsewhere, mk.config sets
   -- it to the reason why one is missing.
   missing_secret = { type = "string" },
@@ -105,9 +107,26 @@ local function find_cleanup_error(settings)
   end
 end
 
+-- Returns an error message if the exit codes of a task kind cannot have their effect.
+local function find_exit_code_error(settings)
+  for _, name in ipairs { "postpone_code", "fail_code" } do
+    if settings[name] and not settings.argv then
+      return ("%s requires argv; a function calls run:%s"):format(name, name:match "^%l+")
+    end
+    if settings[name] and settings.overlap then
+      return name .. " is a setting of tasks, and not of cron jobs"
+    end
+  end
+  if settings.fail_code and settings.fail_code == settings.postpone_code then
+    return "postpone_code and fail_code must differ"
+  end
+end
+
 -- Returns an error message if the settings of a cron job or a task kind contradict each other.
 function job.find_conflict(settings)
-  return find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
+  return find_cleanup_error(settings)
+    or find_exit_code_error(settings)
+    or defaults.find_tolerance_error(settings)
 end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.

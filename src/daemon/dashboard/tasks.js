@@ -16,7 +16,8 @@ function kindRow({ name, kind, oldest_ms: oldestMs }, params) {
   const count = (state) => kind[state] && linkTo(kind[state], state);
   return keyed(name, [
     nowrap(linkTo(name), " ", kind.is_removed && badge("removed"),
-      kind.pause && [badge("paused"), muted(" by ", kind.pause.user)]),
+      kind.pause && [badge("paused"), muted(" by ", kind.pause.user)], " ",
+      kind.hold && [badge("held"), muted(" until ", time(kind.hold.until_ms))]),
     kind.failed > 0 && kind.last_failed ? describeResult(kind.last_failed) : null,
     count("queued"), kind.delayed ?? 0, formatDuration(Math.max(0, Date.now() - oldestMs)), count("running"),
     kind.counts.ok ?? 0, count("failed"), kind.evicted ?? 0,
@@ -91,11 +92,22 @@ function pager({ runs, first, total, next }, params) {
     next && link("Next page", "tasks", { ...params, after: next }));
 }
 
+// Shows why a queued task waits, if it or another task has asked for that, or else its latest result.
+function describeProgress(task) {
+  const { reason, id, until_ms: untilMs } = task.waits_for ?? {};
+  const other = id ? ["task ", mono(id)] : "another task";
+  if (reason === "hold") return muted("held by ", other, " until ", time(untilMs));
+  if (reason) return muted("waits for ", other);
+  if (task.outcome !== "postponed") return describeResult(task);
+  return muted("postponed", task.due_ms && [" until ", time(task.due_ms)]);
+}
+
 function taskPanel(result, cluster, params) {
   const toRow = (task) => keyed(task.id, [
-    mono(task.id), task.argv ? mono(commandLine(task.argv)) : task.kind,
+    mono(task.id),
+    [task.argv ? mono(commandLine(task.argv)) : task.kind, task.concurrency_key && muted(" key ", task.concurrency_key)],
     badge(confirmState(task.state, task.node, cluster)), task.node, time(task.submitted_ms),
-    time(task.ended_ms), describeResult(task), task.attempt,
+    time(task.ended_ms), describeProgress(task), task.attempt,
   ]);
   const suggest = (label, action, ...states) => {
     const task = result.runs?.find(({ state }) => states.includes(state));

@@ -12,7 +12,7 @@ const DAY_MS = 24 * HOUR_MS;
 const TONES = new Map(Object.entries({
   good: "ok done running leader current on healthy",
   warn: "warning queued assigned skipped missed backoff starting trial candidate pre_candidate " +
-    "paused canceled interrupted restarting unconfirmed draining stopping retrying returned",
+    "paused held canceled interrupted restarting unconfirmed draining stopping retrying returned",
   bad: "error critical failed timeout killed unreachable missing given_up failing vacant unhealthy outdated",
 }).flatMap(([tone, words]) => words.split(" ").map((word) => [word, tone])));
 

@@ -35,6 +35,10 @@ local function submit(node, key)
   node:propose("mk.jobs", "submit", { queue = "jobs", kind = "job", args = key })
 end
 
+local function submit_with_key(node, key)
+  node:propose("mk.jobs", "submit", { queue = "jobs", kind = "job", args = key, concurrency_key = "one" })
+end
+
 -- The idempotency key allows only one task, whose attempts must not overlap.
 local function submit_once(options)
   return function(node)
@@ -301,6 +305,7 @@ parts.EXCLUSIVE_CALLBACKS = {
     interrupts = true,
   },
   define_kind("concurrency = 1, retries = $(0|5)$(|, exclusive = true)", submit),
+  define_kind("retries = $(0|5)$(|, exclusive = false)", submit_with_key),
   define_kind("retries = 5", submit_once {}),
   define_kind("", submit_once { retries = 5 }),
 }

@@ -7,7 +7,7 @@ t.requires "sim"
 
 local STEPS = 500
 local KINDS = { "plain", "limited", "skip", "queue", "kill" } -- The last three are serial.
-local OUTCOMES = { "ok", "ok", "failed", "timeout", "interrupted", "unstarted" }
+local OUTCOMES = { "ok", "ok", "failed", "timeout", "interrupted", "unstarted", "postponed" }
 local LIMITS =
   { history = 5, history_bytes = 12000, failed_history = 4, failed_history_bytes = 4096 }
 
@@ -84,6 +84,10 @@ local function report(self)
   if math.random(3) == 1 then
     result.outcome, result.lost_lease = "interrupted", pick { 7, 8 }
   end
+  if result.outcome == "postponed" then
+    result.delay_ms, result.hold_kind = pick { 0, 20, 200 }, maybe(true, 2)
+  end
+  result.is_final = maybe(result.outcome == "failed", 3)
   result.is_planned = not result.lost_lease and maybe(result.outcome == "interrupted", 2)
   self:propose("report", { results = { result } })
 end
@@ -97,6 +101,7 @@ local function submit(self)
     kind = kind,
     args = maybe("x", 2),
     key = maybe("k" .. math.random(4), 3),
+    concurrency_key = maybe("c" .. math.random(2), 2),
     delay_ms = maybe(30, 4),
     nodes = maybe({ "n1" }, 4),
   })
@@ -161,6 +166,24 @@ local ACTIONS = {
   end,
 }
 
+-- A running task has its concurrency key, so the other due tasks with that key must wait for it.
+local function check_keys(self, runs)
+  local owners = {}
+  for _, run in ipairs(runs) do
+    local lane = run.concurrency_key and run.kind .. "/" .. run.concurrency_key
+    if lane and run.state == "running" then
+      t.eq(owners[lane], nil, "another running task with the key " .. lane)
+      owners[lane] = run.id
+    end
+  end
+  for _, run in ipairs(runs) do
+    local owner = run.concurrency_key and owners[run.kind .. "/" .. run.concurrency_key]
+    if owner and run.state == "queued" and not run.due_ms then
+      t.eq(self:query("run", { id = run.id }).waits_for, { reason = "concurrency_key", id = owner })
+    end
+  end
+end
+
 -- Returns the number of unfinished runs.
 local function check_counters(self)
   local version, counted, running = self:query("version", {}).version, {}, 0
@@ -168,6 +191,7 @@ local function check_counters(self)
   if self:query("version", {}).version ~= version then
     return check_counters(self) -- A timer has fired.
   end
+  check_keys(self, runs)
   for _, kind in ipairs(KINDS) do
     counted[kind] = { queued = 0, running = 0, failed = 0, finished = 0 }
   end
@@ -248,6 +272,35 @@ t.it("mk.jobs stays consistent under any order of commands, and leaks nothing [s
     end
   end
 end, { seeds = 4 })
+
+t.it("full batches of tasks with long concurrency keys stay within the limits [slow]", function()
+  local c <close> = t.cluster { n = 1, scripts = { "bundled:tasks" } }
+  local kind, policy = ("k"):rep(128), new_policy "plain"
+  local self = connect(c, { [kind] = { policy = policy } })
+  local at_ms = c:node(1):eval "return mk.time.wall_ms()" + 2000
+  for i = 1, 400 do
+    local task = { kind = kind, concurrency_key = ("%255d"):format(i % 200), key = ("%255d"):format(i) }
+    task.nodes, task.at_ms = { "node " .. i }, at_ms
+    self:propose("submit", task)
+  end
+  c:run_for(3000)
+  t.eq(self:query("kind", { kind = kind }).kind.delayed, 0)
+
+  local wanted, results = {}, {}
+  for i, class in ipairs(self:query("poll", { limit = 50 }).classes) do
+    wanted[i] = { class = class.key, count = 1, lease = 7 }
+  end
+  local reply = self:propose("exchange", { node = "n1", slots = 50, results = {}, wanted = wanted, version = 0 })
+  for i, run in ipairs(reply.claimed) do
+    results[i] = { id = run.id, token = reply.version, outcome = "interrupted", lost_lease = 7 }
+  end
+  self:propose("report", { results = results })
+  reply = {}
+  repeat
+    reply = self:propose("purge", { kind = kind, after = reply.next })
+  until not reply.next
+  t.eq(self:query("runs", {}).runs, {})
+end, { seeds = 1 })
 
 t.describe("the late result of a lost attempt", function()
   -- Claims a run on n1, and returns a function that reports an outcome and returns the run.
