@@ -1,7 +1,13 @@
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(moonkeeper VERSION 0.11.0 LANGUAGES C)
 
-set(CMAKE_C_STANDARD 11)
+if(NOT (CMAKE_C_COMPILER_ID STREQUAL "GNU" AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 16)
+   AND NOT (CMAKE_C_COMPILER_ID STREQUAL "Clang" AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 22))
+    message(FATAL_ERROR "found ${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}; set CC to GCC 16, Clang 22 "
+                        "or a later version, and remove the build directory")
+endif()
+
+set(CMAKE_C_STANDARD 23)
 set(CMAKE_C_STANDARD_REQUIRED ON)
 set(CMAKE_C_EXTENSIONS OFF)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
@@ -31,7 +37,7 @@ endif()
 
 add_compile_definitions(_GNU_SOURCE MK_VERSION="${PROJECT_VERSION}")
 add_compile_options(-Wall -Wextra -Wconversion -Wshadow -fno-omit-frame-pointer -fvisibility=hidden)
-if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 1[2-46]|Clang 14)\\.")
+if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 16|Clang 22)\\.")
     add_compile_options(-Werror)
 endif()
 # Since GCC 15, {0} clears only the first member of a union. The code that protobuf-c generates

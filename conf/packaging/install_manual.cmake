@@ -2,7 +2,7 @@
 # their relative paths, so that the links resolve.
 #
 # Runs during `cmake --install`, with the variables source_dir and doc_dir.
-cmake_policy(VERSION 3.22)
+cmake_policy(VERSION 4.4)
 cmake_path(ABSOLUTE_PATH doc_dir BASE_DIRECTORY "${CMAKE_INSTALL_PREFIX}/")
 
 # The bundled scripts and the examples are meant to be copied, so they are installed even without a link.
