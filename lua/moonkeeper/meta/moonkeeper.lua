@@ -796,10 +796,10 @@ function mk.singleton(name, fn, opts) end
 ---@field stdin_file string? Path of a regular file, not a symbolic link, to use as standard input. It is opened as the node's user and from the node's working directory, regardless of `user` and `cwd`. The simulator ignores it.
 
 ---@class mk.RunOptions: mk.ExecOptions
----@field check boolean? If true, raises an error unless the program exits with 0 in time, and `stderr` defaults to "log". False tells `lint` that the outcome is ignored on purpose.
+---@field check boolean? If true, raises an error unless the program exits with 0 in time, and `stderr` defaults to "log". False declares that any outcome is acceptable, to `lint` and to a callback that returns the result.
 ---@field stdin string? Data for standard input.
 ---@field timeout_ms number? Time after which the process is stopped. A start that blocks, as on a hung mount, is given up after the same time, but at least a second. Default: no limit.
----@field max_bytes integer? Maximum bytes captured per stream. Default: 1 MiB.
+---@field max_bytes integer? Maximum bytes captured per stream. If it is set, longer output is cut without an error. Default: 1 MiB.
 
 ---@class mk.SpawnOptions: mk.ExecOptions
 ---@field stdin boolean? Open a pipe to standard input for `process:write`.
@@ -812,7 +812,7 @@ function mk.singleton(name, fn, opts) end
 ---@field tail string? Last part of the combined stdout and stderr output, if `tail_bytes` is set.
 ---@field leftovers string? A message if descendants were stopped because they outlived the program.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.
----@field truncated boolean Whether the output exceeded `max_bytes`.
+---@field truncated boolean Whether the output exceeded `max_bytes`. Reading this field permits the use of cut output.
 
 ---@class mk.Process
 ---@field pid integer Process ID.
@@ -1026,7 +1026,7 @@ function Run:fail(reason) end
 -- HTTP --------------------------------------------------------------------------------------------
 
 ---@class mk.HttpOptions: mk.Options
----@field check boolean? If true, raises an error unless a response with a 2xx status arrives. False tells `lint` that the outcome is ignored on purpose.
+---@field check boolean? If true, raises an error unless a response with a 2xx status arrives. False declares that any outcome is acceptable, to `lint` and to a callback that returns the result.
 ---@field headers table<string, string|number|(string|number)[]>? Request headers. A list value repeats the header.
 ---@field body string? Request body.
 ---@field json any Value to send as a JSON body, with the content type application/json.
