@@ -240,16 +240,21 @@ local function try_acquire(request)
   return contender
 end
 
--- Returns false if waiting for the end of an outage would hold up a shutdown, or the hook that
--- handles the loss of the leadership.
+-- Returns false if waiting for the end of an outage would hold up a shutdown, or the hooks that
+-- handle the loss of the leadership.
 local function may_wait_for_cluster()
-  local _, has_stopped_leading = core.is_in_promotion()
-  return not has_stopped_leading and not core.is_node_stopping()
+  if core.is_node_stopping() then
+    return false
+  end
+  local is_in_promotion, has_stopped_leading = core.is_in_promotion()
+  local is_leading = is_in_promotion and not has_stopped_leading
+  return is_leading or not core.is_in_election_hook()
 end
 
 -- Returns the lock.Lock, or nil and an error. After an outage, the request joins the end of the
 -- queue.
 local function acquire(name, opts, line)
+  core.begin_request()
   holds.note_request(name)
   local request = {
     name = name,

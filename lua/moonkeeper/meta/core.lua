@@ -61,7 +61,7 @@ function core.base64.encode_url(...) end
 ---@return any ...
 function core.begin_call(...) end
 
--- begin_request(): announces a request that has an effect; see script/tasks/dropped_request.h
+-- begin_request(): announces a request of the script; see script/tasks/dropped_request.h
 -- (src/script/api/task_outcome.c)
 ---@return any ...
 function core.begin_request(...) end
@@ -453,6 +453,11 @@ function core.is_deploying_settings(...) end
 ---@return any ...
 function core.is_in_deferred(...) end
 
+-- is_in_election_hook() -> true if the current task belongs to a hook call that later election events
+-- wait for (src/script/api/lead.c)
+---@return any ...
+function core.is_in_election_hook(...) end
+
 -- is_in_promotion() -> is_promotion, has_ended. The first is true in a hook whose event says that this
 -- node has become the leader, except in its deferred functions. The second is true if, in addition,
 -- that leadership has ended. (src/script/api/lead.c)
@@ -509,6 +514,10 @@ function core.json.decode_request(...) end
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end
+
+-- list_lineage() -> the current task, followed by its ancestors (src/script/api/task.c)
+---@return any ...
+function core.list_lineage(...) end
 
 -- locate(fn?) -> "FILE:LINE" of a function of the script, or else of the line that is running
 -- (src/script/api/task_outcome.c)

@@ -121,6 +121,20 @@ static int core_is_in_promotion(lua_State *L)
     return 2;
 }
 
+/* is_in_election_hook() -> true if the current task belongs to a hook call that later election events
+ * wait for */
+static int core_is_in_election_hook(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    while (task != NULL && !task_has(task, TRAIT_HOOK_CALL)) {
+        task = task->parent;
+    }
+    const struct hook *hook = task != NULL ? task->owner : NULL;
+    lua_pushboolean(L, hook != NULL && hook->kind == HOOK_EVENT &&
+                           hook->events.group == GROUP_ELECTION);
+    return 1;
+}
+
 /* ---- cleaners (lead/lead.h) ----------------------------------------------------------------- */
 
 /* current_lead(task?) -> the handle and the name of the work that the task, by default the current
@@ -254,6 +268,7 @@ void api_lead_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"is_lead_lost", core_is_lead_lost},
         {"is_in_promotion", core_is_in_promotion},
+        {"is_in_election_hook", core_is_in_election_hook},
         {"current_lead", core_current_lead},
         {"set_cleaner", core_set_cleaner},
         {"abandon_cleaner", core_abandon_cleaner},

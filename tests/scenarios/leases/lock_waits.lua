@@ -103,6 +103,21 @@ t.it("a request in an election hook fails once the node has stopped leading", fu
   t.match(table.concat(app.list_notes(c), ","), "n" .. id .. " failed")
 end)
 
+for _, event in ipairs { "step_down", "quorum_lost", "leader_lost" } do
+  t.it("a request does not keep a hook for " .. event .. " from demoting the host", function()
+    local source = [[mk.on(%q, function(ev)
+      if not ev.replayed then
+        note(mk.info().id .. (mk.lock.with("l", os.time) and " succeeded" or " failed"))
+      end
+    end)]]
+    local c <close> = app.start(source:format(event), nil, 3)
+    local id = c:wait_leader().id
+    c:isolate(id)
+    c:run_for(12000)
+    t.match(table.concat(app.list_notes(c), ","), "n" .. id .. " failed")
+  end)
+end
+
 t.it("a request fails at a shutdown", function()
   local c <close> = app.start(
     [[
