@@ -9,6 +9,7 @@
 -- socket's timeout, and the end of the lease, which causes the error `fenced`.
 local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
+local Exchange = require "moonkeeper.api.net.exchange"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local new_reader = require "moonkeeper.api.net.reader"
@@ -184,7 +185,7 @@ end
 ---@field reader net.Reader
 ---@field receiving net.Mutex
 ---@field sending net.Mutex
----@field sender mk.Task? The task that has sent last on a stream.
+---@field exchange net.Exchange
 ---@field silence net.Silence
 ---@field is_datagram boolean
 ---@field uses_tls boolean?
@@ -291,7 +292,7 @@ local function send(connection, data, until_ms)
   local mutex <close> = take_mutex(connection.sending, "sending")
   if not connection.is_datagram then
     mutex.aborts_on_release = true
-    connection.sender = core.current()
+    connection.exchange:note_send()
   end
   local offset = 0
   repeat
@@ -346,6 +347,7 @@ local function new_connection(socket, host, port)
   end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
   connection.silence = setmetatable({ total_ms = 0 }, Silence)
+  connection.exchange = Exchange.new()
   connection.receiving = setmetatable({ connection = connection }, Mutex)
   connection.sending = setmetatable({ connection = connection }, Mutex)
   return connection
@@ -535,13 +537,12 @@ local function discard_reply(socket, connection)
   core.socket_close(connection.id, ABORT)
 end
 
--- Discards the reply if a receive ends because the task that has sent the request is canceled. That
--- task may receive through a child, as with mk.task.with_timeout.
+-- Discards the reply if a receive ends because the task that has sent the request is canceled.
 local ReplyWait = {}
 
 function ReplyWait:__close(err)
-  local sender = self.connection.sender
-  if err and sender and core.is_canceled(sender) and core.lookup_inherited { [sender] = true } then
+  local exchange = self.connection.exchange
+  if err and exchange:is_requester_canceled() and exchange:is_in_requester() then
     discard_reply(self.socket, self.connection)
   end
 end
@@ -559,6 +560,10 @@ local function read(socket, method, argument)
     discard_reply(socket, connection) -- The caller has probably sent a request.
     usage_error "another task is already receiving on this socket, so the connection was reset"
   end
+  if connection.exchange.has_stale_reply and connection.exchange:is_in_requester() then
+    discard_reply(socket, connection)
+    return nil, closed_error ", because the next reply may belong to a canceled task", ""
+  end
   local mutex <close> = take_mutex(connection.receiving, "receiving")
   local _ <close> = setmetatable({ socket = socket, connection = connection }, ReplyWait)
   local reader = connection.reader
@@ -566,6 +571,7 @@ local function read(socket, method, argument)
   local data, partial
   data, err, partial = reader[method](reader, argument, connection, until_ms)
   if data then
+    connection.exchange:note_receive()
     return data
   end
   mutex.aborts_on_release = err.code == "too_large" -- The rest of the stream cannot be interpreted.

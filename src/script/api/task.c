@@ -46,6 +46,19 @@ static int core_current(lua_State *L)
     return 1;
 }
 
+/* list_lineage() -> the current task, followed by its ancestors */
+static int core_list_lineage(lua_State *L)
+{
+    lua_newtable(L);
+    lua_Integer count = 0;
+    struct task *task = thread_app(L)->host->current;
+    for (; task != NULL && task->state != TASK_ENDED; task = task->parent) {
+        task_push(L, task);
+        lua_rawseti(L, -2, ++count);
+    }
+    return 1;
+}
+
 /* lookup_inherited(t, task?) -> t[task] for the task, by default the current one, or for its closest
  * ancestor with an entry, or nil */
 static int core_lookup_inherited(lua_State *L)
@@ -358,6 +371,7 @@ void api_task_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"try", ending_try},
         {"current", core_current},
+        {"list_lineage", core_list_lineage},
         {"lookup_inherited", core_lookup_inherited},
         {"sleep", core_sleep},
         {"sleep_until", core_sleep_until},

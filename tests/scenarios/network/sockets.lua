@@ -214,6 +214,15 @@ false nil {code=unreachable message=the socket is closed reason=closed} ""
 nil {code=timeout message=timed out after 50 ms}
 > s:is_connected()
 false
+> function send_in_child() mk.task.with_timeout(500, s.send, s, "unfinished") return s:receive() end
+> s = mk.net.connect "echo:7" mk.task.with_timeout(50, send_in_child) return s:is_connected()
+false
+> function send_and_wait() s:send "ann\n" mk.task.sleep(500) end
+> s = mk.net.connect "echo:7" mk.task.with_timeout(50, send_and_wait)
+> s:send "bob\n" and select(2, s:receive()).message
+the socket is closed, because the next reply may belong to a canceled task
+> s = mk.net.connect "echo:7" mk.task.with_timeout(50, send_and_wait) return s:receive()
+ann
 ]=]
 )
 
