@@ -26,6 +26,13 @@ void value_resolve_stand_in(lua_State *L, int index)
     lua_settop(L, top);
 }
 
+void value_check_stand_in(lua_State *L, int index)
+{
+    if (luaL_getmetafield(L, index, "encoding_error") != LUA_TNIL) {
+        lua_error(L);
+    }
+}
+
 void value_open(lua_State *L)
 {
     lua_newtable(L);

@@ -36,6 +36,8 @@ enum {
 extern const char value_contents_key;
 /* If the value at index is a stand-in, replaces it with its contents. Stack: [-0, +0], 2 slots. */
 void value_resolve_stand_in(lua_State *L, int index);
+/* Raises the `encoding_error` of the value at index, if it has one. Stack: [-0, +0], 2 slots. */
+void value_check_stand_in(lua_State *L, int index);
 
 /* Key that marks a packed (lazily decoded) table. In the registry, this key maps to the metatable
  * for packed tables. In a packed table, it maps to a userdata containing the table's MessagePack

@@ -9,6 +9,7 @@ local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
+local exit_status = require "moonkeeper.api.exec.exit_status"
 local fence = require "moonkeeper.api.lease.fence"
 local guarded_result = require "moonkeeper.util.guarded_result"
 local holds = require "moonkeeper.api.lease.holds"
@@ -403,23 +404,10 @@ end
 
 -- Running to completion ---------------------------------------------------------------------------
 
--- Returns how a program has failed, or nil if it has succeeded. The text contains no secret.
-local function describe_failure(result)
-  if result.timed_out then
-    return "the program exceeded timeout_ms" -- It may have answered the stop signal with code 0.
-  elseif result.signal then
-    return "the program was ended by the signal " .. result.signal
-  elseif not result.code then
-    return "the program was abandoned"
-  elseif result.code ~= 0 then
-    return "the program exited with code " .. result.code
-  end
-end
-
 -- Implements the option `check`. The error output goes only to the log, because errors are visible
 -- to users who may not read logs.
 local function check_result(p, result)
-  local failure = describe_failure(result)
+  local failure = exit_status.describe_failure(result)
   if not failure then
     return
   end
@@ -440,11 +428,7 @@ end
 -- Returns the value that the script receives for a result, so that it overlooks neither a failure
 -- nor output that the default limit has cut.
 local function guard_result(program, result, opts, cut_streams)
-  local failure = opts.check ~= false and describe_failure(result) or nil
-  if failure then
-    core.mark_error_harmless(failure, PARTIAL_TEXT)
-    failure = ("%s failed: %s"):format(program, failure)
-  end
+  local failure = opts.check ~= false and exit_status.publish_failure(program, result) or nil
   if opts.max_bytes then
     return guarded_result.new(result, failure)
   end

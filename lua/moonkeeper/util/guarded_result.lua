@@ -7,8 +7,8 @@
 local core = require "moonkeeper.core"
 
 local OUTCOME_FIELDS = { status = true, code = true, signal = true, timed_out = true }
-local UNEXAMINED = "%s. The result was returned without being examined; pass check = false if a "
-  .. "failure should count as success"
+local UNEXAMINED = "%s. The result was returned without being examined; if a failure should "
+  .. "count as success, examine it or pass check = false"
 
 local guarded_result = {}
 
@@ -34,10 +34,7 @@ local function read_field(stand_in, name)
     error(guard.encoding_error, 2)
   end
   if not guard.unexamined_failure and not guard.encoding_error then
-    setmetatable(stand_in, nil)
-    for key, value in pairs(fields) do
-      stand_in[key] = value
-    end
+    setmetatable(stand_in, nil) -- The sandbox copies the fields into it.
   end
   return fields[name]
 end
@@ -88,10 +85,12 @@ function guarded_result.new(result, failure, cut_error)
   return core.stand_in(result, guard)
 end
 
---- Raises the failure of a result whose outcome the script has not read. Accepts any value.
----@param value any
-function guarded_result.check(value)
-  local guard = getmetatable(value)
+--- Raises the failure of a result whose outcome the script has not read. Takes the first two values
+--- that a callback has returned, because pcall puts the result second.
+---@param first any
+---@param second any
+function guarded_result.check(first, second)
+  local guard = getmetatable(first == true and second or first)
   local failure = type(guard) == "table" and rawget(guard, "unexamined_failure")
   if failure then
     error(failure, 0)

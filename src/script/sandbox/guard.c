@@ -2,6 +2,7 @@
  * are ignored because they would run at arbitrary times, outside any CPU budget. */
 #include <lauxlib.h>
 
+#include "lua/value.h"
 #include "script/core/thread.h"
 #include "script/sandbox/sandbox.h"
 #include "script/tasks/preempt.h"
@@ -69,13 +70,33 @@ static int guard_xpcall(lua_State *L)
     return finish_pcall(L, status, 2);
 }
 
+/* Copies the contents of a stand-in into it, because they would be lost with its metatable. The
+ * table is at index 1. Stack: [-0, +0]. */
+static void fill_stand_in(lua_State *L)
+{
+    value_check_stand_in(L, 1);
+    lua_pushvalue(L, 1);
+    value_resolve_stand_in(L, -1);
+    if (!lua_rawequal(L, 1, -1)) {
+        for (lua_pushnil(L); lua_next(L, -2);) { /* contents, key, value */
+            lua_pushvalue(L, -2);
+            lua_insert(L, -2);
+            lua_rawset(L, 1);
+        }
+    }
+    lua_pop(L, 1);
+}
+
 int guard_setmetatable(lua_State *L)
 {
     int type = lua_type(L, 2);
     luaL_checktype(L, 1, LUA_TTABLE);
     luaL_argexpected(L, type == LUA_TNIL || type == LUA_TTABLE, 2, "nil or table");
-    if (luaL_getmetafield(L, 1, "__metatable") != LUA_TNIL) {
-        return luaL_error(L, "cannot change a protected metatable");
+    if (lua_getmetatable(L, 1)) {
+        if (luaL_getmetafield(L, 1, "__metatable") != LUA_TNIL) {
+            return luaL_error(L, "cannot change a protected metatable");
+        }
+        fill_stand_in(L);
     }
     lua_settop(L, 2);
     /* Lua finalizes an object only if __gc is present when the metatable is set, so the field is

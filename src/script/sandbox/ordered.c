@@ -167,6 +167,7 @@ static int ordered_next(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_settop(L, 2);
+    value_check_stand_in(L, 1);
     value_resolve_stand_in(L, 1);
     struct ranked_key previous, key = {0};
     bool is_first = lua_isnil(L, 2);

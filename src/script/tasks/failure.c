@@ -69,7 +69,10 @@ void failure_convert_retry(lua_State *L, int first)
 void failure_convert_unexamined(lua_State *L, int first)
 {
     luaL_checkstack(L, 2, "results");
-    if (lua_gettop(L) >= first && luaL_getmetafield(L, first, "unexamined_failure") != LUA_TNIL) {
+    /* pcall puts the result second. */
+    const bool is_second = lua_isboolean(L, first) && lua_toboolean(L, first);
+    const int index = is_second ? first + 1 : first;
+    if (lua_gettop(L) >= index && luaL_getmetafield(L, index, "unexamined_failure") != LUA_TNIL) {
         lua_replace(L, first);
         lua_settop(L, first);
         lua_pushnil(L);

@@ -43,6 +43,8 @@ for name, consumer in pairs(CONSUMERS) do
   t.it(name .. " fails if it returns a failure that it has not examined", function()
     for body, expected in pairs {
       ["return mk.http.post 'http://shop/'"] = "POST to shop failed: .* status 500.*check = false",
+      ["return pcall(mk.http.post, 'http://shop/')"] = "status 500",
+      ["return mk.exec.spawn({ 'broken' }):wait()"] = "broken failed: .* code 3",
       ["return assert(mk.exec.run { 'broken' })"] = "broken failed: .* code 3",
       ["return mk.exec.run({ 'slow' }, { timeout_ms = 5 })"] = "exceeded timeout_ms",
       ["local r = mk.http.get 'http://shop/' mk.log.info(r.body, r) return r"] = "status 500",
@@ -59,6 +61,7 @@ t.it("a failure counts as success once it is examined, or with check = false", f
     "local r = mk.http.post 'http://shop/' note(r.status) return r",
     "local r = mk.exec.run { 'broken' } note(r.signal) return r",
     "return mk.exec.run { 'export' }",
+    "local p = mk.exec.spawn { 'slow' } p:kill() return p:wait()",
   } do
     t.eq(find_error(CONSUMERS["a subscription"], body), nil, body)
   end
@@ -97,6 +100,12 @@ t.it("an unexamined result can be iterated, changed, encoded and logged", functi
   t.eq(first, true)
 end)
 
+t.it("an unexamined result keeps its fields when it gets a metatable", function()
+  local c <close> = start ""
+  local source = "local r = setmetatable(mk.http.get 'http://shop/', {}) return r.status, r.body"
+  t.eq({ c:node(1):eval(source) }, { 500, "sorry" })
+end)
+
 t.it("cut output raises an error in every use, unless the script expects it", function()
   local c <close> = start ""
   local function run(options, use)
@@ -106,6 +115,8 @@ t.it("cut output raises an error in every use, unless the script expects it", fu
   for _, use in ipairs {
     "r.code == 0 and r.stdout",
     "pairs(r)",
+    "next(r)",
+    "setmetatable(r, {})",
     "mk.json.encode { r }",
     "mk.msgpack.encode(r)",
     "assert(mk.kv.set('k', r))",

@@ -13,6 +13,8 @@
 -- *abandoned* if monitor() has ended without an exit status.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+local exit_status = require "moonkeeper.api.exec.exit_status"
+local guarded_result = require "moonkeeper.util.guarded_result"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
@@ -69,6 +71,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer? Amount of output to keep for Process:tail().
 ---@field recent string? Last tail_bytes of both streams.
+---@field is_signaled boolean? True after Process:kill().
 ---@field is_tail_cut boolean? True if `recent` lacks earlier output.
 ---@field recent_errors string? Last tail_bytes of stderr.
 ---@field last_errors string Last LAST_ERRORS_BYTES of stderr.
@@ -110,6 +113,14 @@ local function get_status(p)
     return nil, core.error("canceled", "the process was abandoned")
   end
   return p.status
+end
+
+-- Like get_status(), but keeps the script from overlooking a failure that it has not caused itself.
+local function guard_status(p)
+  if not p.status or p.stopping_ms or p.is_signaled then
+    return get_status(p)
+  end
+  return guarded_result.new(p.status, exit_status.publish_failure(p.program, p.status))
 end
 
 -- An error of on_output must not go unnoticed. Unless mk.exec.run or Process:wait returns it first,
@@ -278,7 +289,7 @@ function Process:wait(ms)
   local output_error = receive_output_error(self)
   local err = self.stop_error or output_error -- The program may have exited with code 0.
   if not err then
-    return get_status(self)
+    return guard_status(self)
   end
   -- A loop such as `while not p:wait(ms)` takes the error for a timeout, and would never end. So
   -- does a timer that polls, although each of its calls is a new task.
@@ -292,6 +303,7 @@ end
 
 -- Sends a signal to the processes that stop_scope selects. KILL is sent to all descendants.
 function Process:kill(signal)
+  self.is_signaled = true
   core.process_signal(self.handle, signal or "KILL")
 end
 
@@ -331,6 +343,7 @@ end
 
 -- Returns when all data has been written to the pipe, possibly before the process reads it.
 function Process:write(data)
+  core.begin_request()
   local _ <close> = label_wait(self)
   local _, err = core.process_write(self.handle, data)
   if err then

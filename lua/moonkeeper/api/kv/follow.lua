@@ -84,7 +84,7 @@ local function call_script(fn, name, get_value, version)
   else
     result, err = fn(nil)
   end
-  guarded_result.check(result)
+  guarded_result.check(result, err)
   return result, err
 end
 

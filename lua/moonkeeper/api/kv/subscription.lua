@@ -232,7 +232,7 @@ function Consumer:call_handler(items, is_partial)
   conflicts.begin_batch(items, self.first_conflicts, self.is_serial)
   local _ <close> = setmetatable({ consumer = self }, RaisedConflict)
   local result, err = self.handler(changes, self.lead)
-  guarded_result.check(result)
+  guarded_result.check(result, err)
   if getmetatable(result) == Retry then
     return result
   elseif getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
