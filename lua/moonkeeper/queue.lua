@@ -291,6 +291,7 @@ end
 -- Proposes a command, which is fenced as with the option `fence` of mk.raft.propose.
 ---@param self queue.Queue
 local function propose_fenced(self, command, args, fence_option)
+  core.begin_request()
   return fence.propose({ fence = fence_option }, function(resolved)
     return self.store:propose(command, args, resolved)
   end)

@@ -61,6 +61,7 @@ function raft.query(machine, name, args, opts)
     error("query(machine, name, args, opts): machine and name must be strings", 2)
   end
   names.check_options(opts, options.query, 2)
+  core.begin_request()
   return core.request("query", machine, name, args, request_timeout.apply(opts))
 end
 

@@ -99,6 +99,7 @@ function task.with_timeout(ms, fn, ...)
     error("duration in ms must be a number, got " .. type(ms), 2)
   end
   check_timeout(ms) -- The join would reject it only after fn has started.
+  core.begin_request()
   local timed = setmetatable({}, TimedCall)
   local child = core.spawn_as("timeout", function(...)
     local _ <close> = timed

@@ -181,7 +181,7 @@ static int core_resolve_stand_in(lua_State *L)
     return 1;
 }
 
-/* begin_request(): announces a request that has an effect; see script/tasks/dropped_request.h */
+/* begin_request(): announces a request of the script; see script/tasks/dropped_request.h */
 static int core_begin_request(lua_State *L)
 {
     dropped_request_check(L);

@@ -19,7 +19,7 @@ struct dropped_request {
     struct task_location at;
 };
 
-/* Called before the current task starts a request that has an effect. Stack: [-0, +0]. */
+/* Called before the current task starts a request. Stack: [-0, +0]. */
 void dropped_request_check(lua_State *L);
 /* Adds the app's warning. Returns true if it has one, which ends as time passes. */
 bool dropped_request_check_health(const struct app *app, struct problems *out);

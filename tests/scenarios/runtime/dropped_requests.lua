@@ -25,6 +25,10 @@ end
 for _, request in ipairs {
   "mk.http.post('http://api/', { check = true })",
   "mk.kv.delete 'claim'",
+  "if mk.kv.get 'claim' then mk.kv.delete 'claim' end",
+  "mk.task.with_timeout(100, mk.kv.delete, 'claim')",
+  "mk.queue('q'):submit 'cleanup'",
+  "assert(mk.lock.with('a', print))",
   "mk.exec.run({ 'cleanup' }, { check = true })",
   "mk.fs.remove 'claim'",
   "mk.net.connect 'api:80'",
@@ -53,7 +57,6 @@ t.it("deferred requests, interrupted ones and the API's own cleanup are not repo
   for _, body in ipairs {
     "mk.task.defer(function() mk.http.post('http://api/', { check = true }) end) idle()",
     "while true do mk.kv.set('a', 1) end",
-    "pcall(idle) mk.kv.get 'a'",
     "local _ <close> = assert(mk.lock.acquire 'a') idle()",
     "local _ <close> = assert(mk.lease.grant(5000)) idle()",
     "local _ <close> = assert(mk.kv.watch 'a') idle()",
