@@ -30,6 +30,7 @@ local SLOT_MS = 3000 -- time to wait for a process slot before returning the run
 local RESULT_BYTES_MAX = 65536
 local ERROR_BYTES_MAX = 2048
 -- tables around a result in a message, each of which is encoded in one byte here
+local OUTPUT_FIELDS = { stdout = true, stderr = true, tail = true }
 local ENCLOSING_TABLES = 5
 local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 
@@ -138,11 +139,31 @@ local function may_start(self)
   return self.executor:accepts(self.class)
 end
 
+-- Masks the app's secrets in each mk.RunResult within a value, because the script has not chosen what
+-- a program prints.
+local function mask_program_output(value)
+  if type(value) ~= "table" then
+    return
+  end
+  local is_run_result = value.timed_out ~= nil and value.truncated ~= nil
+  for name, field in pairs(value) do
+    if is_run_result and OUTPUT_FIELDS[name] and type(field) == "string" then
+      value[name] = core.mask_secrets(field)
+    else
+      mask_program_output(field)
+    end
+  end
+end
+
 -- Returns the ending of a function that has returned this result. Its field `bytes` is the encoded
 -- size, by which the executor limits its batches.
 local function encode_result(result)
   if result == nil then
     return { outcome = "ok" }
+  end
+  if core.has_secrets() then
+    result = core.msgpack.decode(core.msgpack.encode(result)) -- The script's table must not change.
+    mask_program_output(result)
   end
   -- Encoding raises an error unless the result leaves room for the five tables that will enclose
   -- it.

@@ -111,6 +111,23 @@ t.it("the stored output of a task contains no part of a secret", function()
   t.eq(run.output:find "ses", nil)
 end)
 
+t.it("a program's result that a task returns contains no secret", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("dump", { run_ms = 10, stdout = "a sesame", stderr = "b sesame" })
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local source = [[
+    mk.queue("q"):define("a", function()
+      return { own = mk.config.get "password", mk.exec.run({ "dump" }, { check = false }) }
+    end)]]
+  local config = { source = source, password = { from_file = "/secret" } }
+  t.ok(c:deploy("q", "tests/scenarios/scripts/source.lua", { config = config }))
+  local run = t.ok(c:node(1):eval "local q = mk.queue 'q' return q:wait(assert(q:submit 'a'))")
+  t.eq({ run.result[1].stdout, run.result[1].stderr }, { "a <file /secret>", "b <file /secret>" })
+  t.eq(run.result.own, "sesame")
+end)
+
 t.it("a long line of a program is not cut within a secret for the log", function()
   local c <close> = t.cluster { n = 1 }
   c:program("dump", { stdout = ("sesame."):rep(5000) .. "\n" })
