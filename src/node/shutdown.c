@@ -125,6 +125,15 @@ static void advance_hooks(struct node *n)
     }
 }
 
+/* Returns true if this node leads, and has yet to store the cluster time of its shutdown. The wait
+ * costs nothing, because the record of the stop follows on the same disk. */
+static bool awaits_own_log(const struct node *n)
+{
+    struct raft_status status;
+    raft_status(n->raft, &status);
+    return node_is_leader(n) && status.durable_index < raft_last_index(n->raft);
+}
+
 /* Returns true once there is nothing left to wait for. */
 static bool advance_drain(struct node *n)
 {
@@ -137,7 +146,7 @@ static bool advance_drain(struct node *n)
     if (needs_transfer && !try_hand_over(n, 0)) {
         return false;
     }
-    return !awaits_repair(n);
+    return !awaits_repair(n) && !awaits_own_log(n);
 }
 
 static void finish_shutdown(struct node *n)

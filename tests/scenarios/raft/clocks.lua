@@ -149,6 +149,9 @@ t.describe("a lease", function()
       local leader = c:wait_leader()
       local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 20000 })).id
       c:run_for(12000)
+      if c.n == 1 then -- No follower has the entry, so the stop must wait for this disk.
+        c:disk(1, "slow", { ms = 10 })
+      end
       for _, offset in ipairs(stop_order) do
         c:stop((leader.id - 1 + offset) % c.n + 1)
       end
