@@ -466,6 +466,14 @@ local function is_only_returned(value, fn)
   return other_uses <= 0
 end
 
+-- Returns the function of the file whose results a call passes on, or nil.
+local function find_returning_function(call)
+  if call.path == "mk.lock.with" then
+    return call.arguments[#call.arguments]
+  end
+  return not call.runner.is_task and call.target or nil
+end
+
 -- Warns if a function returns a response or the result of a program without examining it.
 local function warn_of_returned_outcomes(fn, is_visited)
   if not fn or not fn.returns or is_visited[fn] then
@@ -477,7 +485,7 @@ local function warn_of_returned_outcomes(fn, is_visited)
     if value.unchecked or (path and is_only_returned(value, fn)) then
       warn(value.at, IGNORED_OUTCOME:format(value.unchecked or path))
     elseif value.call then
-      warn_of_returned_outcomes(value.call.callee, is_visited)
+      warn_of_returned_outcomes(find_returning_function(value.call), is_visited)
     end
   end
 end

@@ -20,6 +20,10 @@ node: ok, strict: a:1: this code never runs, because mk.kv.follow does not retur
 > while true do for _ = 1, 2 do break end end print()
 node: ok, strict: a:1: this code never runs, because the loop before it has no exit; move it up, or run the
     loop with mk.task.spawn
+> local running = true while running do running = x end print()
+both: ok
+> local running = true function stop() running = false end while running do end print()
+both: ok
 > repeat until false print()
 node: ok, strict: a:1: this code never runs, because the loop before it has no exit; move it up, or run the
     loop with mk.task.spawn
@@ -56,6 +60,10 @@ node: ok, strict: a:2: this call may never return, so it blocks the rest of the 
 node: ok, strict: a:1: this call may never return, so it blocks the rest of the main chunk
 > pcall(mk.kv.follow, "a", print) print()
 node: ok, strict: a:1: this call may never return, so it blocks the rest of the main chunk
+> for ev in mk.kv.watch "a" do print(ev) end print()
+node: ok, strict: a:1: this loop ends only if its watch fails, so it blocks the rest of the main chunk
+> local function serve() while true do assert(x) end end print(mk.task.try(serve)) print()
+both: ok
 > if x then mk.kv.follow("a", print) else mk.kv.follow("b", print) end
 both: ok
 > local function watch() mk.kv.follow("a", print) end mk.task.spawn(watch) print() watch()
@@ -72,6 +80,12 @@ node: ok, strict: a:1: the outcome of mk.http.post is ignored
 node: ok, strict: a:1: the outcome of mk.exec.run is ignored
 > mk.queue("q"):define { k = { run = function() return assert(mk.exec.run { "a" }) end } }
 node: ok, strict: a:1: the outcome of mk.exec.run is ignored
+> local function post() return mk.http.post "u" end
+>> mk.queue("q"):define("k", function() return mk.task.with_timeout(9, post) end)
+node: ok, strict: a:1: the outcome of mk.http.post is ignored
+> local function post() return mk.http.post "u" end
+>> mk.queue("q"):define("k", function() return mk.lock.with("l", post) end)
+node: ok, strict: a:1: the outcome of mk.http.post is ignored
 > mk.singleton("a", print, { check = function() return mk.http.get "u" end })
 node: ok, strict: a:1: the outcome of mk.http.get is ignored
 > local function get(url) return mk.http.get(url) end

@@ -8,6 +8,9 @@ local AFTER_FOLLOW = NEVER_RUNS:format("mk.kv.follow does not return", "mk.kv.fo
 local AFTER_LOOP = NEVER_RUNS:format("the loop before it has no exit", "the loop")
 local BLOCKS_CHUNK = "this %s, so it blocks the rest of the main chunk; run it with mk.task.spawn"
 
+-- These suggest that an error is the intended exit of a loop.
+local CATCHES_ERRORS = { pcall = true, xpcall = true, ["mk.task.try"] = true }
+
 local unreachable = {}
 
 ---@param loop lint.Loop
@@ -38,7 +41,7 @@ local function can_block(call)
   end
   for _, fn in ipairs(calls.list_reached(call.target, is_awaited)) do
     for _, loop in ipairs(fn.loops) do
-      if has_no_exit(loop) then
+      if has_no_exit(loop) and not CATCHES_ERRORS[call.path] then
         return true
       end
     end
@@ -100,6 +103,8 @@ function unreachable.check(all_calls, loops, refuse, warn)
   for _, loop in ipairs(loops) do
     if has_no_exit(loop) then
       report(loop.statement, AFTER_LOOP, "loop has no exit")
+    elseif loop.condition.class == "mk.Watch" and not next(loop.exits) then
+      report(loop.statement, nil, "loop ends only if its watch fails")
     end
   end
 end
