@@ -119,7 +119,7 @@ function names.option_error(opts, known)
       local nearest = names.nearest(value, words)
       return ("invalid %s = '%s'; %s"):format(name, value, names.suggest(nearest, words)), nearest
     elseif expected == "number" and math.type(value) == "float" then
-      opts[name] = names.normalize_number(value)
+      rawset(opts, name, names.normalize_number(value)) -- The table may be read-only.
     end
   end
 end

@@ -73,7 +73,7 @@ end
 -- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
 -- is added twice, because the renewal window gets only about half of any additional TTL.
 function budget.scale(ttl_ms)
-  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
+  return math.ceil(ttl_ms) + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
 end
 
 -- The default time limits for stopping are fractions of the TTL. If the user has set no TTL, they
