@@ -948,16 +948,16 @@ function Queue:retry(id, opts) end
 ---@field kind string Kind of task.
 ---@field attempt integer Number of this attempt, from 1. Postponed attempts count too.
 ---@field token integer Fencing token of this attempt.
-local Run = {}
+local Attempt = {}
 
 -- Cancels this attempt, and queues the task again after `ms` without using a retry.
 ---@param ms number
 ---@param opts mk.PostponeOptions?
-function Run:postpone(ms, opts) end
+function Attempt:postpone(ms, opts) end
 
 -- Cancels this attempt, and fails the task without further retries.
 ---@param reason string|mk.Error the `error` of the task
-function Run:fail(reason) end
+function Attempt:fail(reason) end
 
 ---@class mk.PostponeOptions
 ---@field hold_kind boolean? Start no task of this kind until this one is due or canceled.
