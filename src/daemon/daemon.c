@@ -266,6 +266,24 @@ static void check_connections(size_t count, const char *setting, size_t limit, s
     }
 }
 
+static void check_https_files(const struct daemon *d, struct problems *out)
+{
+    const char *error = tls_server_reload(d->keys.http);
+    if (error != NULL) {
+        problems_add(out, PROBLEM_TLS_FILES_INVALID, "", "HTTPS still uses its earlier files: %s",
+                     error);
+    }
+    if (tls_server_is_expiring(d->keys.http)) {
+        const bool has_expired = tls_server_has_expired(d->keys.http);
+        struct problem *problem =
+            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, "", "the HTTPS certificate %s %s",
+                         d->config->tls_certificate, has_expired ? "has expired" : "expires soon");
+        if (has_expired) {
+            problem->severity = SEVERITY_ERROR;
+        }
+    }
+}
+
 /* Adds the problems that the node cannot see by itself. The listeners are opened after the node, so
  * they may not exist yet. */
 static void check_health(void *ctx, struct problems *out)
@@ -275,14 +293,8 @@ static void check_health(void *ctx, struct problems *out)
     if (d->keys.defects.cause.text[0] != 0) {
         problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", d->keys.defects.cause.text);
     }
-    if (d->keys.http != NULL && tls_server_is_expiring(d->keys.http)) {
-        const bool has_expired = tls_server_has_expired(d->keys.http);
-        struct problem *problem =
-            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, "", "the HTTPS certificate %s %s",
-                         d->config->tls_certificate, has_expired ? "has expired" : "expires soon");
-        if (has_expired) {
-            problem->severity = SEVERITY_ERROR;
-        }
+    if (d->keys.http != NULL) {
+        check_https_files(d, out);
     }
     if (d->listeners.port.server != NULL) {
         check_connections(rpc_server_connections(d->listeners.port.server), "limits.clients",

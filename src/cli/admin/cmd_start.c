@@ -24,6 +24,7 @@
 #include "daemon/scripts.h"
 #include "guardian/guardian.h"
 #include "guardian/page.h"
+#include "net/tls/server.h"
 #include "os/log_writer.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
@@ -409,7 +410,11 @@ static int start(struct start *s)
         return report_config_error(s, e, &errmsg);
     }
     if (s->check_only) {
-        return run_check(s);
+        const struct tls_server_options files = {.certificate_file = s->config.tls_certificate,
+                                                 .private_key_file = s->config.tls_key,
+                                                 .client_ca_file = s->config.tls_client_ca};
+        e = tls_server_check_files(&files, &errmsg);
+        return e == ERR_OK ? run_check(s) : report_config_error(s, e, &errmsg);
     }
     /* This drops root privileges, which requires a single thread. It therefore precedes open_log(),
      * which starts the log writer. */

@@ -25,19 +25,36 @@ struct tls_key {
     X509 *certificate; /* the default leaf */
     char *hosts;       /* names and addresses in the default leaf */
     STACK_OF(X509) * added_leaves;
-    long last_serial;
     uint8_t hash[TLS_HASH_BYTES];
 };
 
 /* Generates a P-256 key pair and appends its private key to pem. Returns NULL on failure. */
 EVP_PKEY *tls_generate_pair(struct buffer *pem);
-/* Creates an unsigned certificate that has no issuer and never expires. Returns NULL on failure. */
+/* Creates an unsigned certificate that has a random serial number, has no issuer and never
+ * expires. Returns NULL on failure. */
 X509 *tls_new_certificate(EVP_PKEY *pair, const char *common_name);
 bool tls_add_common_name(X509_NAME *name, const char *text);
 /* Adds an extension whose value has the syntax of x509v3_config(5). */
 bool tls_add_extension(X509 *certificate, X509 *issuer, int kind, const char *value);
 /* Appends a certificate in PEM format. */
 bool tls_write_certificate(const X509 *certificate, struct buffer *pem);
+
+/* Returns all certificates of a PEM text, and at least one. The caller frees them. `name` identifies
+ * the text in an error. Errors: INVALID. */
+enum err tls_parse_certificates(struct bytes pem, const char *name, STACK_OF(X509) * *out,
+                                struct errmsg *errmsg);
+/* Likewise for a private key, which must have no passphrase. */
+enum err tls_parse_private_key(struct bytes pem, const char *name, EVP_PKEY **out,
+                               struct errmsg *errmsg);
+
+/* The PEM texts of a certificate, followed by its chain, and of its private key. */
+struct tls_identity {
+    struct bytes chain, key;
+    const char *chain_name, *key_name;
+};
+/* Installs both in a context if they belong together. Errors: INVALID. */
+enum err tls_use_identity(SSL_CTX *context, const struct tls_identity *identity,
+                          struct errmsg *errmsg);
 
 /* Installs the key and its certificates in a context. */
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);

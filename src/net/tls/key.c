@@ -132,11 +132,23 @@ bool tls_add_common_name(X509_NAME *name, const char *text)
                                       0) == 1;
 }
 
+/* An issuer signs new certificates at each start, and must never repeat a number (RFC 5280, §4.1.2.2). */
+static bool set_random_serial(X509 *certificate)
+{
+    enum { SERIAL_BITS = 127 };
+    BIGNUM *number = BN_new();
+    const bool is_set = number != NULL &&
+                        BN_rand(number, SERIAL_BITS, BN_RAND_TOP_ONE, BN_RAND_BOTTOM_ANY) == 1 &&
+                        BN_to_ASN1_INTEGER(number, X509_get_serialNumber(certificate)) != NULL;
+    BN_free(number);
+    return is_set;
+}
+
 X509 *tls_new_certificate(EVP_PKEY *pair, const char *common_name)
 {
     X509 *c = X509_new();
     bool made = c != NULL && X509_set_version(c, X509_VERSION_3) == 1 && set_dates(c) &&
-                X509_set_pubkey(c, pair) == 1 &&
+                set_random_serial(c) && X509_set_pubkey(c, pair) == 1 &&
                 tls_add_common_name(X509_get_subject_name(c), common_name) &&
                 tls_add_extension(c, c, NID_subject_key_identifier, "hash");
     if (!made) {
@@ -162,8 +174,7 @@ bool tls_write_certificate(const X509 *certificate, struct buffer *pem)
 /* Requires k->ca, which issues all certificates of a node. */
 static bool sign_certificate(struct tls_key *k, X509 *certificate)
 {
-    return ASN1_INTEGER_set(X509_get_serialNumber(certificate), ++k->last_serial) == 1 &&
-           X509_set_issuer_name(certificate, X509_get_subject_name(k->ca)) == 1 &&
+    return X509_set_issuer_name(certificate, X509_get_subject_name(k->ca)) == 1 &&
            X509_sign(certificate, k->pair, EVP_sha256()) > 0;
 }
 

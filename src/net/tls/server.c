@@ -11,9 +11,11 @@
 #include "net/tls/internal.h"
 #include "net/tls/tls.h"
 #include "os/loop.h"
+#include "os/read_file.h"
 
 enum {
     RELOAD_CHECK_US = 1000000,
+    FILE_BYTES_MAX = 16 << 20,
     FILES = 3,        /* certificate, private key and client CA */
     SERVER_INDEX = 0, /* the ex_data slot that OpenSSL reserves for the application */
 };
@@ -33,6 +35,7 @@ struct tls_server {
     X509_STORE *client_authorities; /* NULL without a CA file */
     struct version files[FILES];    /* as of the last load attempt */
     uint64_t checked_us;
+    struct errmsg reload_error; /* empty unless the last attempt has failed */
     const struct tls_plaintext_handler *plaintext_handler; /* the latest one; used by all streams */
 };
 
@@ -47,7 +50,7 @@ static struct version file_version(const char *path)
         v.device = s.st_dev;
         v.inode = s.st_ino;
         v.size = s.st_size;
-        v.changed = s.st_mtim;
+        v.changed = s.st_ctim; /* This also covers the owner and the permissions. */
     }
     return v;
 }
@@ -55,14 +58,24 @@ static struct version file_version(const char *path)
 static enum err load_certificate_files(const struct tls_server_options *o, SSL_CTX *context,
                                        struct errmsg *errmsg)
 {
-    const char *bad_file = NULL;
-    if (SSL_CTX_use_certificate_chain_file(context, o->certificate_file) != 1) {
-        bad_file = o->certificate_file;
-    } else if (SSL_CTX_use_PrivateKey_file(context, o->private_key_file, SSL_FILETYPE_PEM) != 1) {
-        bad_file = o->private_key_file;
+    struct buffer chain = {0}, key = {0};
+    enum err e = read_file(o->certificate_file, FILE_BYTES_MAX, &chain, errmsg);
+    if (e == ERR_OK) {
+        e = read_file(o->private_key_file, FILE_BYTES_MAX, &key, errmsg);
     }
-    return bad_file == NULL ? ERR_OK
-                            : err_format(errmsg, ERR_INVALID, "%s: %s", bad_file, tls_pop_error());
+    if (e == ERR_OK) {
+        const struct tls_identity identity = {.chain = buffer_bytes(&chain),
+                                              .key = buffer_bytes(&key),
+                                              .chain_name = o->certificate_file,
+                                              .key_name = o->private_key_file};
+        e = tls_use_identity(context, &identity, errmsg);
+    }
+    if (key.size > 0) {
+        explicit_bzero(key.data, key.size);
+    }
+    buffer_close(&key);
+    buffer_close(&chain);
+    return e == ERR_OK ? ERR_OK : ERR_INVALID;
 }
 
 /* Prefers HTTP/1.1, so that only gRPC clients, which offer nothing else, get HTTP/2. */
@@ -119,6 +132,26 @@ static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c
     return ERR_OK;
 }
 
+/* Trusts each certificate of the file, and adds it to the issuers that the context lists. */
+static enum err load_authorities(const char *ca_file, SSL_CTX *c, X509_STORE *authorities,
+                                 struct errmsg *errmsg)
+{
+    struct buffer pem = {0};
+    STACK_OF(X509) *certificates = NULL;
+    enum err e = read_file(ca_file, FILE_BYTES_MAX, &pem, errmsg);
+    if (e == ERR_OK) {
+        e = tls_parse_certificates(buffer_bytes(&pem), ca_file, &certificates, errmsg);
+    }
+    for (int i = 0; i < sk_X509_num(certificates); i++) {
+        X509 *authority = sk_X509_value(certificates, i);
+        ASSERT(X509_STORE_add_cert(authorities, authority) == 1);
+        ASSERT(SSL_CTX_add_client_CA(c, authority) == 1);
+    }
+    sk_X509_pop_free(certificates, X509_free);
+    buffer_close(&pem);
+    return e == ERR_OK ? ERR_OK : ERR_INVALID;
+}
+
 /* Asks clients for an optional certificate. The request lists the accepted issuers; otherwise, a
  * browser would ask its user to choose among unrelated certificates. The caller frees *authorities
  * even on failure. */
@@ -137,11 +170,7 @@ static enum err request_certificates(const char *ca_file, SSL_CTX *c, X509_STORE
     }
     *authorities = X509_STORE_new();
     ASSERT(*authorities != NULL);
-    if (X509_STORE_load_file(*authorities, ca_file) != 1 ||
-        SSL_add_file_cert_subjects_to_stack(issuers, ca_file) != 1) {
-        return err_format(errmsg, ERR_INVALID, "%s: %s", ca_file, tls_pop_error());
-    }
-    return ERR_OK;
+    return load_authorities(ca_file, c, *authorities, errmsg);
 }
 
 /* Creates the context and the client authorities. Keeps the old ones on failure. */
@@ -170,20 +199,18 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-/* Records the current versions of the files. Returns the first file that has changed, or NULL. */
-static const char *update_file_versions(struct tls_server *s)
+/* Records the current versions of the files. Returns true if one has changed. */
+static bool update_file_versions(struct tls_server *s)
 {
     const char *const paths[FILES] = {s->options.certificate_file, s->options.private_key_file,
                                       s->options.client_ca_file};
-    const char *changed = NULL;
+    bool has_changed = false;
     for (int i = 0; i < FILES; i++) {
         const struct version version = file_version(paths[i]);
-        if (changed == NULL && memcmp(&version, &s->files[i], sizeof version) != 0) {
-            changed = paths[i];
-        }
+        has_changed |= memcmp(&version, &s->files[i], sizeof version) != 0;
         s->files[i] = version;
     }
-    return changed;
+    return has_changed;
 }
 
 static void maybe_reload(struct tls_server *s)
@@ -194,30 +221,30 @@ static void maybe_reload(struct tls_server *s)
     }
     s->checked_us = now_us;
     struct errmsg errmsg = {""};
-    const char *changed = update_file_versions(s);
-    if (changed == NULL) {
+    const bool has_changed = update_file_versions(s);
+    /* After a failure, the remedy may be outside the files, as in the permissions of a directory. */
+    if (!has_changed && s->reload_error.text[0] == 0) {
         return;
     }
-    if (load(s, &errmsg) != ERR_OK) {
+    if (load(s, &errmsg) == ERR_OK) {
+        log_info(s->options.log, "HTTPS certificate reloaded");
+    } else if (strcmp(errmsg.text, s->reload_error.text) != 0) {
         log_error(s->options.log, "cannot load the new certificate; keeping the old one",
                   log_text("err", errmsg.text));
-        return;
     }
-    log_info(s->options.log, "HTTPS certificate reloaded", log_text("file", changed));
+    s->reload_error = errmsg;
 }
 
-static bool is_expiring(const struct tls_server *s)
+const char *tls_server_reload(struct tls_server *s)
+{
+    maybe_reload(s);
+    return s->reload_error.text[0] != 0 ? s->reload_error.text : NULL;
+}
+
+bool tls_server_is_expiring(const struct tls_server *s)
 {
     return s->options.certificate_file != NULL &&
            clock_wall_ms(&s->clock) >= tls_renewal_ms(SSL_CTX_get0_certificate(s->context));
-}
-
-bool tls_server_is_expiring(struct tls_server *s)
-{
-    if (is_expiring(s)) {
-        maybe_reload(s); /* No client may have connected since the renewal. */
-    }
-    return is_expiring(s);
 }
 
 bool tls_server_has_expired(const struct tls_server *s)
@@ -282,6 +309,20 @@ struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *b
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
+
+enum err tls_server_check_files(const struct tls_server_options *options, struct errmsg *errmsg)
+{
+    SSL_CTX *c = SSL_CTX_new(TLS_method());
+    ASSERT(c != NULL); /* Allocation failure is fatal. */
+    X509_STORE *authorities = NULL;
+    enum err e = request_certificates(options->client_ca_file, c, &authorities, errmsg);
+    if (e == ERR_OK && options->certificate_file != NULL) {
+        e = load_certificate_files(options, c, errmsg);
+    }
+    X509_STORE_free(authorities);
+    SSL_CTX_free(c);
+    return e;
+}
 
 enum err tls_server_new(const struct tls_server_options *options, struct tls_server **out,
                         struct errmsg *errmsg)

@@ -25,14 +25,19 @@ struct tls_server_options {
     const struct log *log;
 };
 
+/* Tests whether tls_server_new() can load the files. Uses no other option. Errors: INVALID. */
+enum err tls_server_check_files(const struct tls_server_options *options, struct errmsg *errmsg);
 /* Errors: IO; INVALID if the files cannot be loaded. */
 enum err tls_server_new(const struct tls_server_options *options, struct tls_server **out,
                         struct errmsg *errmsg);
 /* Accepts NULL. */
 void tls_server_free(struct tls_server *s);
 
-/* Returns true if the certificate from the files expires soon or has expired. May reload them. */
-bool tls_server_is_expiring(struct tls_server *s);
+/* Loads the files if they have changed, as a new connection does. Returns why the server still uses
+ * their earlier contents, or NULL. */
+const char *tls_server_reload(struct tls_server *s);
+/* Returns true if the certificate from the files expires soon or has expired. */
+bool tls_server_is_expiring(const struct tls_server *s);
 bool tls_server_has_expired(const struct tls_server *s);
 
 /* Callback that receives the first bytes from a client that does not use TLS. */
