@@ -177,22 +177,39 @@ static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool has_even
     return dial_next(proxy, p);
 }
 
+/* Removes a prefix from the text. Returns false if it does not have that prefix. */
+static bool skip_prefix(struct bytes *text, const char *prefix)
+{
+    const size_t size = strlen(prefix);
+    if (text->size < size || memcmp(text->data, prefix, size) != 0) {
+        return false;
+    }
+    *text = bytes_of(text->data + size, text->size - size);
+    return true;
+}
+
 /* Returns true if the request is safe to resend, even if a hung node executes the original much
- * later. The etcd API uses POST for reads too, so its calls are recognized by the end of the path
- * in the request line. */
+ * later. The etcd API uses POST for reads too, so those are recognized by their whole path. */
 static bool is_idempotent(struct bytes request)
 {
-    static const char *const calls[] = {"/range ",        "/keepalive ", "/timetolive ",
-                                        "/leases ",       "/list ",      "/status ",
-                                        "/authenticate ", "/watch ",     "/version "};
-    const uint8_t *end = memchr(request.data, '\r', request.size);
-    size_t size = end != NULL ? (size_t)(end - request.data) : 0;
-    for (size_t i = 0; i < sizeof calls / sizeof calls[0]; i++) {
-        if (memmem(request.data, size, calls[i], strlen(calls[i])) != NULL) {
+    static const char *const etcd_calls[] = {
+        "kv/range ",         "lease/keepalive ",     "lease/timetolive ",    "kv/lease/timetolive ",
+        "lease/leases ",     "kv/lease/leases ",     "cluster/member/list ", "maintenance/status ",
+        "auth/authenticate ", "watch ",
+    };
+    if (skip_prefix(&request, "GET ")) {
+        return true;
+    }
+    if (!skip_prefix(&request, "POST /v3/") && !skip_prefix(&request, "POST /v3beta/") &&
+        !skip_prefix(&request, "POST /v3alpha/")) {
+        return false;
+    }
+    for (size_t i = 0; i < sizeof etcd_calls / sizeof etcd_calls[0]; i++) {
+        if (skip_prefix(&request, etcd_calls[i])) {
             return true;
         }
     }
-    return size > 4 && memcmp(request.data, "GET ", 4) == 0;
+    return false;
 }
 
 static bool can_fail_over(const struct run_proxy *proxy, const struct pair *p)
