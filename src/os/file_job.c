@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
+#include "os/file_access.h"
 #include "os/script_files.h"
 #include "os/system_entropy.h"
 #include "wire/file_reply.h"
@@ -248,7 +249,11 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    e = fill_new_file(descriptor, exists ? &old : NULL, job);
+    /* With an ACL, the mode's group bits are its mask. Without the ACL, the group would get them. */
+    e = exists ? file_access_copy(full_path, descriptor) : ERR_OK;
+    if (e == ERR_OK) {
+        e = fill_new_file(descriptor, exists ? &old : NULL, job);
+    }
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
