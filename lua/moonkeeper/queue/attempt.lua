@@ -22,6 +22,7 @@ local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local fence = require "moonkeeper.api.lease.fence"
 local own_lease = require "moonkeeper.queue.own_lease"
+local printed_secrets = require "moonkeeper.api.exec.printed_secrets"
 local program = require "moonkeeper.work.program"
 local verdicts = require "moonkeeper.queue.verdicts"
 
@@ -30,7 +31,6 @@ local SLOT_MS = 3000 -- time to wait for a process slot before returning the run
 local RESULT_BYTES_MAX = 65536
 local ERROR_BYTES_MAX = 2048
 -- tables around a result in a message, each of which is encoded in one byte here
-local OUTPUT_FIELDS = { stdout = true, stderr = true, tail = true }
 local ENCLOSING_TABLES = 5
 local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 
@@ -139,31 +139,14 @@ local function may_start(self)
   return self.executor:accepts(self.class)
 end
 
--- Masks the app's secrets in each mk.RunResult within a value, because the script has not chosen what
--- a program prints.
-local function mask_program_output(value)
-  if type(value) ~= "table" then
-    return
-  end
-  local is_run_result = value.timed_out ~= nil and value.truncated ~= nil
-  for name, field in pairs(value) do
-    if is_run_result and OUTPUT_FIELDS[name] and type(field) == "string" then
-      value[name] = core.mask_secrets(field)
-    else
-      mask_program_output(field)
-    end
-  end
-end
-
 -- Returns the ending of a function that has returned this result. Its field `bytes` is the encoded
 -- size, by which the executor limits its batches.
-local function encode_result(result)
+local function encode_result(result, must_mask)
   if result == nil then
     return { outcome = "ok" }
   end
-  if core.has_secrets() then
-    result = core.msgpack.decode(core.msgpack.encode(result)) -- The script's table must not change.
-    mask_program_output(result)
+  if must_mask then
+    result = printed_secrets.mask(core.msgpack.decode(core.msgpack.encode(result)))
   end
   -- Encoding raises an error unless the result leaves room for the five tables that will enclose
   -- it.
@@ -191,6 +174,7 @@ local function call_function(self, input)
   if not is_cron_job then
     verdicts.offer(handle, self)
   end
+  local secrets = printed_secrets.watch()
   self.started_ms = core.now_ms()
   local result, err = self.definition.run(input.args, handle)
   -- A function that also serves a subscription may return a request to retry, which is a failure
@@ -205,7 +189,7 @@ local function call_function(self, input)
   -- A function that finishes despite a planned stop can still succeed. Any other ending stands.
   if not self.ending or self.ending.is_planned then
     core.join_work() -- The tasks of the function may still add to its result.
-    self.pending_success = encode_result(result)
+    self.pending_success = encode_result(result, secrets.has_found)
   end
 end
 

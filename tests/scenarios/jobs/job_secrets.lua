@@ -111,21 +111,31 @@ t.it("the stored output of a task contains no part of a secret", function()
   t.eq(run.output:find "ses", nil)
 end)
 
-t.it("a program's result that a task returns contains no secret", function()
+t.it("a task's result is masked if one of its programs has printed a secret", function()
   local c <close> = t.cluster { n = 1 }
-  c:program("dump", { run_ms = 10, stdout = "a sesame", stderr = "b sesame" })
+  c:program("dump", { run_ms = 10, stdout = "a sesame\n" })
+  c:program("quiet", { run_ms = 10, stdout = "a\n" })
   c:start()
   c:wait_leader()
   write_secret(c, 1)
   local source = [[
-    mk.queue("q"):define("a", function()
-      return { own = mk.config.get "password", mk.exec.run({ "dump" }, { check = false }) }
-    end)]]
+    mk.queue("q"):define {
+      whole = { run = function() return mk.exec.run({ "dump" }, { check = true }) end },
+      output = { run = function() return mk.exec.run({ "dump" }, { check = true }).stdout end },
+      line = { run = function() return { [io.popen("dump"):read "l"] = true } end },
+      chosen = { run = function() return mk.exec.run { "quiet" } and mk.config.get "password" end },
+    }]]
+  c:program("sh", { run_ms = 10, stdout = "a sesame\n" })
   local config = { source = source, password = { from_file = "/secret" } }
   t.ok(c:deploy("q", "tests/scenarios/scripts/source.lua", { config = config }))
-  local run = t.ok(c:node(1):eval "local q = mk.queue 'q' return q:wait(assert(q:submit 'a'))")
-  t.eq({ run.result[1].stdout, run.result[1].stderr }, { "a <file /secret>", "b <file /secret>" })
-  t.eq(run.result.own, "sesame")
+  local function run(kind)
+    local code = "local q = mk.queue 'q' return q:wait(assert(q:submit %q)).result"
+    return c:node(1):eval(code:format(kind))
+  end
+  t.eq(run("whole").stdout, "a <file /secret>\n")
+  t.eq(run "output", "a <file /secret>\n")
+  t.eq(run "line", { ["a <file /secret>"] = true })
+  t.eq(run "chosen", "sesame")
 end)
 
 t.it("a long line of a program is not cut within a secret for the log", function()

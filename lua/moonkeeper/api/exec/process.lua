@@ -15,6 +15,7 @@ local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local exit_status = require "moonkeeper.api.exec.exit_status"
 local guarded_result = require "moonkeeper.util.guarded_result"
+local printed_secrets = require "moonkeeper.api.exec.printed_secrets"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
@@ -64,6 +65,7 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field stop_error mk.Error? Set if the end of some exclusive work has stopped the program of its callback.
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
 ---@field unmasked table<string, string>? The end of each stream that read() holds back to mask it.
+---@field scan fun(stream: string, data: string)? Looks for secrets in each chunk.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
 ---@field has_returned_error table<string, true>? The script lines to which Process:wait() has returned
@@ -387,6 +389,9 @@ local function read(p, stream, ms)
   end
   local is_at_eof = not data
   p.offset[stream] = p.offset[stream] + #(data or "")
+  if p.scan and data then
+    p.scan(stream, data)
+  end
   if p.unmasked then
     data = mask(p, stream, data)
   end
@@ -622,6 +627,7 @@ function process.new(p)
   if p.sink and core.has_secrets() then
     p.unmasked = { stdout = "", stderr = "" }
   end
+  p.scan = printed_secrets.new_scanner()
   p.offset = { stdout = 0, stderr = 0 }
   p.last_errors = ""
   p.unread = ""
