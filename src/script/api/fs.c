@@ -154,7 +154,9 @@ static int fs_append(lua_State *L)
 {
     struct files_request request = check_write(L, FILES_APPEND);
     /* A crash may have cut the file's last line short. The new line must not be joined to it. */
-    request.starts_line = is_line_of_text(request.data);
+    const bool continues_line =
+        open_lines_note_append(&thread_app(L)->open_lines, request.path, request.data);
+    request.starts_line = !continues_line && is_line_of_text(request.data);
     return submit(L, &request, request_on_done);
 }
 

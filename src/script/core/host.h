@@ -18,6 +18,7 @@
 #include "script/core/inbox.h"
 #include "script/core/memory.h"
 #include "script/core/metric.h"
+#include "script/core/open_lines.h"
 #include "script/core/sources.h"
 #include "script/debug/line_counts.h"
 #include "script/hooks/event_kinds.h"
@@ -155,6 +156,7 @@ struct app {
     struct memory_pressure pressure;
     struct overuse overuse;
     struct dropped_request dropped_request;
+    struct open_lines open_lines;
     struct heap_users heap_users;
     size_t console_limit_bytes; /* memory limit while a task of the console runs */
 

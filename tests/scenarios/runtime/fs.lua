@@ -155,6 +155,17 @@ t.describe("mk.fs", function()
     t.ok(has_fragment, "a power loss tore a line")
   end, { modes = { "sim" }, timeout_ms = 120000 })
 
+  t.it("chunks of text are appended unchanged, also to several files in turn", function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    local contents = c:node(1):eval [[
+      for _, chunk in ipairs { "12", "", "34\n", "5", "6", "7\n" } do
+        assert(mk.fs.append("a", chunk) and mk.fs.append("b", chunk))
+      end
+      return { mk.fs.read "a", (mk.fs.read "b") }]]
+    t.eq(contents, { "1234\n567\n", "1234\n567\n" })
+  end, { modes = { "sim" } })
+
   t.it("a failed append leaves no part of its data", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
