@@ -21,6 +21,8 @@ from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 TIMEOUT = 30
 STREAM_TIMEOUT = 10  # shorter than the keepalive interval of /changes
 NGINX, HAPROXY_LEADER, HAPROXY_READY, NGINX_DEFAULTS = 8080, 8081, 7119, 8082
+PORTS = NGINX, NGINX_DEFAULTS, HAPROXY_READY, HAPROXY_LEADER
+RECIPES = (ROOT / "lua/guide/recipes.md").read_text()
 # The second server uses nginx's defaults: HTTP/1.0, buffering, and the upstream's name as the Host.
 NGINX_MAIN = (
     """
@@ -37,6 +39,16 @@ http {
 )
 
 
+def read_script(name):
+    return re.search(rf"(?s)```sh\n(# {name}\.sh\b.*?)```", RECIPES)[1]
+
+
+def stop_group(process):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
 @unittest.skipUnless(
     shutil.which("nginx") and shutil.which("haproxy"), "nginx or haproxy is not installed"
 )
@@ -51,6 +63,7 @@ class Proxies(unittest.TestCase):
             self.run_on(host, "join", token, "--name", host.name)
         self.hosts.start()
         self.hosts.wait_settled(voters=3)
+        self.live_hosts = self.hosts.nodes
         self.tokens = {
             name: self.run_on(
                 first, "users", "add", name, "--write", f"{name}/", "--observe"
@@ -149,8 +162,78 @@ class Proxies(unittest.TestCase):
         finally:
             os.kill(pid, signal.SIGCONT)
 
+    def get(self, key):
+        return self.wait_for_live_host().moonkeeper("kv", "get", key).stdout.strip()
+
+    def wait_for_live_host(self):
+        return self.hosts.wait_settled(among=self.live_hosts)
+
+    def start_recipe(self, text, port, *arguments):
+        """Runs a shell script of the manual with a proxy in place of the nodes."""
+        scheme = "https" if port == HAPROXY_READY else "http"
+        url = r"(https://\$node|localhost):7119"
+        script = re.sub(url, f"{scheme}://localhost:{port}", text)
+        environment = {"PATH": os.environ["PATH"], "CURL_HOME": self.directory}
+        process = subprocess.Popen(
+            ["sh", "-c", script, "sh", *arguments],
+            cwd=self.directory,
+            env=environment,
+            start_new_session=True,
+        )
+        self.addCleanup(stop_group, process)
+        return process
+
+    def stop_leader(self):
+        leader = self.wait_for_live_host()
+        self.live_hosts = self.hosts.others(leader)
+        self.assertEqual(leader.stop(), 0)
+
+    def prepare_recipes(self):
+        permissions = "--write", "config/", "--write", "services/", "--route", "/limits/"
+        token = self.run_on(self.hosts.nodes[0], "users", "add", "web", *permissions).strip()
+        self.hosts.wait_applied(self.hosts.nodes[0])
+        header = f"Authorization: Bearer {token}"
+        (self.directory / "token").write_text(token)
+        (self.directory / "auth").write_text(header)
+        shutil.copy(self.certificates, self.directory / "ca.pem")
+        self.write_curlrc(header)
+
+    def write_curlrc(self, header=None):
+        lines = ['cacert = "ca.pem"', *([f'header = "{header}"'] if header else [])]
+        (self.directory / ".curlrc").write_text("\n".join(lines))
+
+    def test_recipe_for_an_atomic_update_loses_no_name(self):
+        self.prepare_recipes()
+        names = []
+        for is_node_down in False, True:
+            writers = {}
+            for port in PORTS * 3:
+                name = f"host{len(names) + len(writers)}"
+                writers[name] = self.start_recipe(read_script("add-host"), port, name)
+            if is_node_down:
+                self.stop_leader()
+            self.assertEqual({writer.wait(60) for writer in writers.values()}, {0})
+            names += writers
+            self.assertCountEqual(self.get("config/hosts").split(), names)
+
+    def test_recipes_for_registration_and_validation_work_with_a_node_down(self):
+        self.prepare_recipes()
+        self.write_curlrc()  # These recipes send the token themselves.
+        script = self.directory / "limits.lua"
+        script.write_text(re.search(r"(?s)```lua\n(-- limits\.lua\n.*?)```", RECIPES)[1])
+        self.run_on(self.hosts.nodes[0], "apps", "deploy", "limits", script, "--trial", "0")
+        set_limit = re.search(r"\$ (curl .* -d 50 .*/limits/api)", RECIPES)[1]
+        self.stop_leader()
+        self.wait_for_routes()
+        for port in PORTS:
+            with self.subTest(port=port):
+                self.start_recipe(set_limit.replace("/api", f"/{port}"), port).wait(TIMEOUT)
+                self.assertEqual(self.get(f"limits/{port}"), "50")
+                self.start_recipe(read_script("register").replace("web-1", str(port)), port)
+                wait_until(lambda: self.get(f"services/web/{port}"), TIMEOUT, "the registration")
+
     def test_requests_streams_and_failover(self):
-        for port in (NGINX, NGINX_DEFAULTS, HAPROXY_READY, HAPROXY_LEADER):
+        for port in PORTS:
             with self.subTest(port=port):
                 self.check_users_are_kept_apart(port)
                 self.check_changes_are_streamed(port)

@@ -363,6 +363,38 @@ while True:
             self.assertLess(time.monotonic(), end, "the watch is still open")
             words.append(process.stdout.readline().split()[0])
 
+    def test_proxy_does_not_resend_a_write_whose_path_resembles_a_read(self):
+        process, _, _ = self.run_service(
+            "a",
+            """
+import http.client
+def connect():
+    connection = http.client.HTTPConnection(os.environ["MOONKEEPER_HTTP"], timeout=30)
+    connection.request("GET", "/status")
+    return connection, json.load(connection.getresponse())["id"]
+requests = ("PUT", "/kv/app/status"), ("DELETE", "/kv/v3/kv/range"), ("POST", "/v3/kv/range")
+connections, ids = zip(*(connect() for _ in requests))
+print(*set(ids), flush=True)
+input()
+for connection, request in zip(connections, requests):
+    connection.request(*request, '{"key": "YQ=="}')
+for connection in connections:
+    try:
+        print(connection.getresponse().status, flush=True)
+    except OSError:
+        print("closed", flush=True)""",
+            stdin=subprocess.PIPE,
+        )
+        name = process.stdout.readline().strip()
+        pid = next(node for node in self.cluster.nodes if node.name == name).node_pid()
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            outcomes = process.communicate("\n", 60)[0].split()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        self.assertEqual(outcomes[:2], ["closed", "closed"])
+        self.assertNotEqual(outcomes[2], "closed")
+
     def test_proxied_reads_are_never_stale(self):
         """A partitioned node rejects even `serializable` reads, which Patroni uses."""
         node, *others = self.cluster.nodes

@@ -10,6 +10,7 @@
 #include <string.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -181,6 +182,36 @@ static void overwrite_preserves_mode_and_symlink(void **state)
     char command[128];
     snprintf(command, sizeof command, "ls -A %s | wc -l | grep -qx 2", f->dir);
     assert_int_equal(system(command), 0);
+}
+
+#define ACCESS_ACL "system.posix_acl_access"
+
+/* user::rw- user:0:r-- group::--- mask::r-- other::---, in the format of linux/posix_acl_xattr.h */
+static const char acl[] = "\2\0\0\0"
+                          "\1\0\6\0\377\377\377\377"
+                          "\2\0\4\0\0\0\0\0"
+                          "\4\0\0\0\377\377\377\377"
+                          "\20\0\4\0\377\377\377\377"
+                          "\40\0\0\0\377\377\377\377";
+
+static void overwrite_neither_drops_nor_inherits_an_acl(void **state)
+{
+    struct fixture *f = *state;
+    const size_t acl_size = sizeof acl - 1;
+    expect_write(f, temp_path(f, "with"), "one", ERR_OK, NULL);
+    expect_write(f, temp_path(f, "without"), "one", ERR_OK, NULL);
+    if (setxattr(temp_path(f, "with"), ACCESS_ACL, acl, acl_size, 0) != 0) {
+        skip(); /* The file system has no ACLs. */
+    }
+    char found[sizeof acl];
+    submit_write(f, temp_path(f, "with"), "two", 0640); /* the mode that stat() reports */
+    expect(f, ERR_OK, NULL);
+    assert_int_equal(getxattr(temp_path(f, "with"), ACCESS_ACL, found, sizeof found), acl_size);
+    assert_memory_equal(found, acl, acl_size);
+
+    assert_int_equal(setxattr(f->dir, "system.posix_acl_default", acl, acl_size, 0), 0);
+    expect_write(f, temp_path(f, "without"), "two", ERR_OK, NULL);
+    assert_int_equal(getxattr(temp_path(f, "without"), ACCESS_ACL, found, sizeof found), -1);
 }
 
 static void mode_applies_to_new_and_existing_files(void **state)
@@ -359,6 +390,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(kernel_settings_can_be_read, set_up, tear_down),
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(overwrite_neither_drops_nor_inherits_an_acl, set_up,
+                                        tear_down),
         cmocka_unit_test_setup_teardown(mode_applies_to_new_and_existing_files, set_up, tear_down),
         cmocka_unit_test_setup_teardown(temporary_files_of_other_nodes_are_preserved, set_up,
                                         tear_down),
