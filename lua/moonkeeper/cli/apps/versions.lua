@@ -291,7 +291,7 @@ function versions.note_subscriptions(name)
   for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
     if subscription.app == name then
       cli.note(
-        ("%s: subscription %s remains and will fill up. Run moonkeeper subscriptions delete %s"):format(
+        ("%s: subscription %s keeps collecting changes for the next deployment. To discard them, run moonkeeper subscriptions delete %s"):format(
           name,
           subscription.name,
           subscription.name
