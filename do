@@ -96,7 +96,7 @@ interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etc
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
     curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
-format_packages="black clang-format git"
+format_packages="black clang-format-22 git"
 lint_packages="$clang_packages clang-tidy lua-check pyflakes3 shellcheck"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 vm_packages="e2fsprogs qemu-system-x86"

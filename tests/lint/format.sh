@@ -27,7 +27,7 @@ for_files() {
 
 status=0
 # shellcheck disable=SC2086 # a list of words
-for_files '[ch]' clang-format $clang_options || status=1
+for_files '[ch]' clang-format-22 $clang_options || status=1
 for_files lua env NODE_PATH=build/npm/node_modules node tests/lint/stylua.cjs $check || status=1
 # Black changes its style every year, so another release would reformat files that nobody has edited.
 if black --version | grep -q '^black, 23\.'; then
