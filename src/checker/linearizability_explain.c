@@ -79,12 +79,15 @@ static void format_operation(const struct explanation *e, const struct history_o
 {
     static const char *const verbs[][TENSES] = {
         [HISTORY_READ] = {[DID] = "read", [MAY_HAVE] = "may have read", [DID_NOT] = "did not read"},
-        [HISTORY_WRITE] =
-            {[DID] = "wrote", [MAY_HAVE] = "may have written", [DID_NOT] = "did not write"},
-        [HISTORY_APPEND] =
-            {[DID] = "appended", [MAY_HAVE] = "may have appended", [DID_NOT] = "did not append"},
-        [HISTORY_CAS] =
-            {[DID] = "replaced", [MAY_HAVE] = "may have replaced", [DID_NOT] = "did not replace"},
+        [HISTORY_WRITE] = {[DID] = "wrote",
+                           [MAY_HAVE] = "may have written",
+                           [DID_NOT] = "did not write"},
+        [HISTORY_APPEND] = {[DID] = "appended",
+                            [MAY_HAVE] = "may have appended",
+                            [DID_NOT] = "did not append"},
+        [HISTORY_CAS] = {[DID] = "replaced",
+                         [MAY_HAVE] = "may have replaced",
+                         [DID_NOT] = "did not replace"},
     };
     enum tense tense = operation_tense(e, o);
     buffer_add_format(e->text, "client %llu %s ", (unsigned long long)o->client,

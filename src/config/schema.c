@@ -7,19 +7,15 @@
 
 /* Declares a setting stored in a field of the struct named by OF. Extra arguments initialize other
  * fields of struct setting. */
-#define SETTING(name, type, member, words, ...)                                             \
-    {                                                                                       \
-        .key = name, .kind = SETTING_##type, .offset = offsetof(OF, member), .help = words, \
-        __VA_ARGS__                                                                         \
-    }
-#define GROUP(name, table, words, ...)                                                    \
-    {                                                                                     \
-        .key = name, .kind = SETTING_GROUP, .settings = table, .help = words, __VA_ARGS__ \
-    }
-#define END         \
-    {               \
-        .key = NULL \
-    }
+#define SETTING(name, type, member, words, ...) \
+    {.key = name,                               \
+     .kind = SETTING_##type,                    \
+     .offset = offsetof(OF, member),            \
+     .help = words,                             \
+     __VA_ARGS__}
+#define GROUP(name, table, words, ...) \
+    {.key = name, .kind = SETTING_GROUP, .settings = table, .help = words, __VA_ARGS__}
+#define END {.key = NULL}
 
 #define OF struct config_member
 static const struct setting member_settings[] = {

@@ -204,9 +204,9 @@ static bool parse_code_point(struct json_parser *p)
 /* Parses what follows a backslash and appends the character to scratch. */
 static bool parse_escape(struct json_parser *p)
 {
-    static const char meanings[UINT8_MAX + 1] = {
-        ['"'] = '"',  ['\\'] = '\\', ['/'] = '/',  ['b'] = '\b',
-        ['f'] = '\f', ['n'] = '\n',  ['r'] = '\r', ['t'] = '\t'};
+    static const char meanings[UINT8_MAX + 1] = {['"'] = '"',  ['\\'] = '\\', ['/'] = '/',
+                                                 ['b'] = '\b', ['f'] = '\f',  ['n'] = '\n',
+                                                 ['r'] = '\r', ['t'] = '\t'};
     if (take(p, 'u')) {
         return parse_code_point(p);
     }

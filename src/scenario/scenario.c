@@ -45,12 +45,10 @@ void scenario_file_close(struct scenario_file *file)
 }
 
 /* Initializer for an array of the buffers that a child process sends, in their order. */
-#define SENT_BUFFERS(r)                                                                     \
-    {                                                                                       \
-        &(r)->message, &(r)->where, &(r)->trace, &(r)->timeline, &(r)->log, &(r)->coverage, \
-            &(r)->recordings, &(r)->faults, &(r)->actions, &(r)->notes, &(r)->exploration,  \
-            &(r)->checks                                                                    \
-    }
+#define SENT_BUFFERS(r)                                                \
+    {&(r)->message, &(r)->where,    &(r)->trace,       &(r)->timeline, \
+     &(r)->log,     &(r)->coverage, &(r)->recordings,  &(r)->faults,   \
+     &(r)->actions, &(r)->notes,    &(r)->exploration, &(r)->checks}
 
 void scenario_result_close(struct scenario_result *r)
 {

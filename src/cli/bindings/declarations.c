@@ -55,7 +55,7 @@ static void describe(lua_State *L, const struct cli_subcommand *subcommand, cons
     cli.subcommand = subcommand->name;
     cli.help_visitor = &visitor;
     /* Parsing reorders the arguments, but does not modify their text. */
-    char *argv[] = {(char *)(uintptr_t)subcommand->name, (char *)(uintptr_t) "--help",
+    char *argv[] = {(char *)(uintptr_t)subcommand->name, (char *)(uintptr_t)"--help",
                     (char *)(uintptr_t)action, NULL};
     int exit_code = subcommand->run(&cli, action != NULL ? 3 : 2, argv);
     if (exit_code != EXIT_OK) {

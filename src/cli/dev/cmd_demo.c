@@ -483,7 +483,7 @@ static void stop_nodes(struct demo *d)
 /* Shows all steps, keeps killing leaders until until_us, and stops the nodes. */
 static void run_demo(struct demo *d, uint64_t until_us)
 {
-    static void (*const steps[])(struct demo * d) = {
+    static void (*const steps[])(struct demo *d) = {
         show_election,     show_deployment, show_commit_hook, show_crash,
         show_host_failure, show_rollback,   show_status,
     };

@@ -114,10 +114,7 @@ static bool is_cheap_rsa_key(struct input bits)
  * SubjectPublicKeyInfo (RFC 5280 §4.1). */
 static bool is_cheap_key(struct input key)
 {
-#define DER(text)                                 \
-    {                                             \
-        (const uint8_t *)(text), sizeof(text) - 1 \
-    }
+#define DER(text) {(const uint8_t *)(text), sizeof(text) - 1}
     static const struct {
         struct bytes algorithm; /* the identifier and, for ECDSA, the name of the curve */
         bool is_rsa;

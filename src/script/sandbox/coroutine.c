@@ -205,7 +205,7 @@ static int co_wrap(lua_State *L)
 
 /* ---- other functions ------------------------------------------------------------------------- */
 
-static int co_yield (lua_State *L)
+static int co_yield(lua_State *L)
 {
     if (thread_is(L, THREAD_TASK)) {
         return luaL_error(L, "attempt to yield from outside a coroutine");
@@ -263,7 +263,7 @@ int coroutine_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"create", co_create}, {"resume", co_resume},           {"wrap", co_wrap},
-        {"yield", co_yield },  {"status", co_status},           {"running", co_running},
+        {"yield", co_yield},   {"status", co_status},           {"running", co_running},
         {"close", co_close},   {"isyieldable", co_isyieldable}, {NULL, NULL},
     };
     luaL_newlib(L, functions);

@@ -48,7 +48,7 @@ static void add_random_pattern(struct rng *rng, struct buffer *out)
         const char *chunk = chunks[rng_range(rng, 0, sizeof chunks / sizeof *chunks)];
         buffer_add(out, chunk, strlen(chunk));
         if (rng_chance(rng, 0.3)) {
-            buffer_add_u8(out, (uint8_t) "*+-?"[rng_range(rng, 0, 4)]);
+            buffer_add_u8(out, (uint8_t)"*+-?"[rng_range(rng, 0, 4)]);
         }
     }
 }

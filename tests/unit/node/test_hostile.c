@@ -168,7 +168,8 @@ static void implausible_term_is_rejected(void **ctx)
     /* Format: [type, from, to, term, cluster time, ...]. The cases are granted votes and an append
      * with a lease. */
     static const char *const texts[] = {
-        "[19,1,1,4611686018427387903,0,true,false]", "[19,1,1,1099511640000,0,true,false]",
+        "[19,1,1,4611686018427387903,0,true,false]",
+        "[19,1,1,1099511640000,0,true,false]",
         "[19,1,1,1,9000000000000000000,true,false]",
         "[16,1,1,1,0,0,0,0,4000000000000,1,1,[]]", /* a lease of 46 days */
     };

@@ -10,15 +10,15 @@
 #include "scenario/disk_log.h"
 #include "store/store.h"
 
-#define LOG(first, ...)                                                                         \
-    {                                                                                           \
-        .base = (first)-1,                                                                      \
-        .last =                                                                                 \
-            (first)-1 + sizeof((struct disk_entry[]){__VA_ARGS__}) / sizeof(struct disk_entry), \
-        .entries = (struct disk_entry[])                                                        \
-        {                                                                                       \
-            __VA_ARGS__                                                                         \
-        }                                                                                       \
+#define LOG(first, ...)                                                                           \
+    {                                                                                             \
+        .base = (first) - 1,                                                                      \
+        .last =                                                                                   \
+            (first) - 1 + sizeof((struct disk_entry[]){__VA_ARGS__}) / sizeof(struct disk_entry), \
+        .entries = (struct disk_entry[])                                                          \
+        {                                                                                         \
+            __VA_ARGS__                                                                           \
+        }                                                                                         \
     }
 
 static void logs_that_match_have_no_mismatch(void **state)
