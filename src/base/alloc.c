@@ -1,5 +1,6 @@
 #include "base/alloc.h"
 
+#include <stdckdint.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -27,7 +28,7 @@ void *alloc_zeroed(size_t count, size_t size_bytes)
 void *alloc_resize(void *old, size_t count, size_t size_bytes)
 {
     size_t total;
-    if (__builtin_mul_overflow(count, size_bytes, &total)) {
+    if (ckd_mul(&total, count, size_bytes)) {
         check_allocation(NULL, SIZE_MAX); /* Aborts. */
     }
     return check_allocation(realloc(old, total), total);

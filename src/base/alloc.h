@@ -16,12 +16,12 @@ char *alloc_string(const char *text);
 /* Makes room for one more element in an array that holds count elements. If the array is full, its
  * capacity is doubled, or set to first_capacity if it was 0, and the elements may move. array and
  * capacity are lvalues that are evaluated more than once. */
-#define ARRAY_MAKE_ROOM(array, count, capacity, first_capacity)                    \
-    do {                                                                           \
-        if ((count) == (capacity)) {                                               \
-            (capacity) = (capacity) == 0 ? (first_capacity) : 2 * (capacity);      \
-            (array) = alloc_resize(array, capacity, sizeof(__typeof__(*(array)))); \
-        }                                                                          \
+#define ARRAY_MAKE_ROOM(array, count, capacity, first_capacity)                \
+    do {                                                                       \
+        if ((count) == (capacity)) {                                           \
+            (capacity) = (capacity) == 0 ? (first_capacity) : 2 * (capacity);  \
+            (array) = alloc_resize(array, capacity, sizeof(typeof(*(array)))); \
+        }                                                                      \
     } while (0)
 
 #endif

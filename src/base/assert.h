@@ -5,8 +5,8 @@
 
 /* Prints a message to stderr and aborts. If the write blocks, the process terminates after one
  * second. */
-_Noreturn void crash_with(const char *format, ...) __attribute__((format(printf, 1, 2)));
-_Noreturn void assert_failed(const char *condition, const char *file, int line);
+[[noreturn]] void crash_with(const char *format, ...) __attribute__((format(printf, 1, 2)));
+[[noreturn]] void assert_failed(const char *condition, const char *file, int line);
 
 #define ASSERT(condition) \
     (__builtin_expect(!!(condition), 1) ? (void)0 : assert_failed(#condition, __FILE__, __LINE__))

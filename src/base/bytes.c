@@ -2,6 +2,7 @@
 
 #include <stdarg.h>
 #include <stdatomic.h>
+#include <stdckdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -103,7 +104,7 @@ void buffer_close(struct buffer *b)
 uint8_t *buffer_reserve(struct buffer *b, size_t size_bytes)
 {
     size_t needed;
-    bool overflow = __builtin_add_overflow(b->size, size_bytes, &needed);
+    bool overflow = ckd_add(&needed, b->size, size_bytes);
     ASSERT(!overflow);
     if (needed > b->capacity || b->data == NULL) {
         size_t capacity = b->capacity < 64 ? 64 : b->capacity;

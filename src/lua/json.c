@@ -2,6 +2,7 @@
 #include "lua/json.h"
 
 #include <math.h>
+#include <stdckdint.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -95,8 +96,7 @@ static bool to_integer(struct bytes text, int64_t *out)
     *out = 0;
     for (size_t i = is_negative ? 1 : 0; i < text.size; i++) {
         int digit = text.data[i] - '0';
-        if (__builtin_mul_overflow(*out, 10, out) ||
-            __builtin_add_overflow(*out, is_negative ? -digit : digit, out)) {
+        if (ckd_mul(out, *out, 10) || ckd_add(out, *out, is_negative ? -digit : digit)) {
             return false;
         }
     }

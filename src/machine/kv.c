@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <sha2.h>
+#include <stdckdint.h>
 #include <stdio.h>
 #include <string.h>
 #include <xxhash.h>
@@ -386,7 +387,7 @@ static bool compute_sum(const struct kv_record *old, int64_t amount, int64_t *ou
 {
     struct reader r = reader_of(old->value);
     const int64_t count = old->version != 0 ? read_i64(&r) : 0;
-    return r.err == ERR_OK && !__builtin_add_overflow(count, amount, out);
+    return r.err == ERR_OK && !ckd_add(out, count, amount);
 }
 
 /* Returns true if "add" neither sets a deadline nor rejects its ttl_ms. */
