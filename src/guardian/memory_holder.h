@@ -12,7 +12,7 @@
 #include "os/thread.h"
 
 /* ThreadSanitizer would confuse the holder with the node's main thread. */
-#ifdef THREAD_SANITIZER
+#ifdef __SANITIZE_THREAD__
 #define MEMORY_HOLDER_DISABLED
 #endif
 

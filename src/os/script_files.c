@@ -136,7 +136,7 @@ static void finish_job(struct lane *lane, struct job *job)
  * a file that is open on a hung mount, and block when it closes that file. */
 static void unshare_descriptors(void)
 {
-#ifndef THREAD_SANITIZER /* It assumes that a number is the same descriptor in all threads. */
+#ifndef __SANITIZE_THREAD__ /* It assumes that a number is the same descriptor in all threads. */
     close_range(STDERR_FILENO + 1, ~0u, CLOSE_RANGE_UNSHARE);
 #endif
 }

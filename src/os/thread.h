@@ -4,13 +4,6 @@
 
 #include <pthread.h>
 
-/* THREAD_SANITIZER is defined in builds with ThreadSanitizer, if the compiler has __has_feature. */
-#if defined(__has_feature)
-#if __has_feature(thread_sanitizer)
-#define THREAD_SANITIZER
-#endif
-#endif
-
 /* Starts a joinable thread that runs run(ctx). The thread leaves all signals to the main thread,
  * except for the crash signals (backtrace.h). Returns 0 or an errno value. */
 int thread_start(void *(*run)(void *ctx), void *ctx, pthread_t *out);

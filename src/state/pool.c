@@ -48,7 +48,7 @@ struct size_class {
 /* Avoids mmap under AddressSanitizer, whose leak checker does not scan mappings. */
 static bool is_mapped(size_t size_bytes)
 {
-#ifdef WITH_ASAN
+#ifdef __SANITIZE_ADDRESS__
     (void)size_bytes;
     return false;
 #else

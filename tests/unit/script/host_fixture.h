@@ -23,12 +23,7 @@
 /* UNDER_TSAN is 1 in ThreadSanitizer builds. */
 #if defined(__SANITIZE_THREAD__)
 #define UNDER_TSAN 1
-#elif defined(__has_feature)
-#if __has_feature(thread_sanitizer)
-#define UNDER_TSAN 1
-#endif
-#endif
-#ifndef UNDER_TSAN
+#else
 #define UNDER_TSAN 0
 #endif
 
