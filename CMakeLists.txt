@@ -40,13 +40,11 @@ add_compile_options(-Wall -Wextra -Wconversion -Wshadow -fno-omit-frame-pointer 
 if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 16|Clang 22)\\.")
     add_compile_options(-Werror)
 endif()
-# Since GCC 15, {0} clears only the first member of a union. The code that protobuf-c generates
+# With GCC, {0} clears only the first member of a union. The code that protobuf-c generates
 # expects it to clear all of them.
-include(CheckCCompilerFlag)
-check_c_compiler_flag(-fzero-init-padding-bits=unions MK_HAVE_ZERO_INIT_UNIONS)
-if(MK_HAVE_ZERO_INIT_UNIONS)
-    add_compile_options(-fzero-init-padding-bits=unions)
-endif()
+add_compile_options($<$<C_COMPILER_ID:GNU>:-fzero-init-padding-bits=unions>)
+# Clang would fuse multiplications and additions on arm64, whose results then differ from x86-64.
+add_compile_options($<$<C_COMPILER_ID:Clang>:-ffp-contract=off>)
 if(CMAKE_BUILD_TYPE STREQUAL "Release")
     add_compile_options(-O2 -g1)
 endif()
