@@ -9,8 +9,6 @@
 
 #include <sys/types.h>
 
-#include "os/thread.h"
-
 /* ThreadSanitizer would confuse the holder with the node's main thread. */
 #ifdef __SANITIZE_THREAD__
 #define MEMORY_HOLDER_DISABLED
