@@ -24,8 +24,7 @@ Usage: ./do COMMAND
       --systemd         Test the Debian package on hosts that run systemd; requires root
       --vm              Exhaust the memory, CPU and processes of a virtual machine; requires root
       --arm64           Cross-compile, and run the quick tests and some simulations under qemu-user
-      --preset NAME     Use another CMake preset, such as asan or clang. The preset "newest" installs
-                        the latest compiler and libraries with micromamba
+      --preset NAME     Use another CMake preset, such as asan or clang
       --repeat N        Run each test N times, and fail if any run fails
       --stress          Load every CPU and delay every disk sync during the tests
   coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
@@ -62,7 +61,8 @@ Usage: ./do COMMAND
   help                  Show this message
 
 Missing dependencies are installed with apt-get, as root or through sudo. On other systems, they are
-listed. Only test --interop and bench install packages that contain services.
+listed. Only test --interop and bench install packages that contain services. If the host lacks
+GCC 16, CMake 4.4 or Node.js 26, micromamba installs it in build-toolchain/ when a command needs it.
 TEXT
 }
 
@@ -90,24 +90,22 @@ linked_packages="liblua5.4-dev libevent-dev libxxhash-dev libmd-dev uthash-dev l
     libprotobuf-c-dev" # The portable archive contains their code, and that of msgpack-c.
 library_packages="libc6-dev libmsgpack-c-dev|libmsgpack-dev libjansson-dev libssl-dev libcurl4-openssl-dev
     $linked_packages"
-build_packages="gcc cmake ninja-build pkgconf|pkg-config protobuf-c-compiler $library_packages"
+build_packages="binutils ninja-build pkgconf|pkg-config protobuf-c-compiler $library_packages"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
     curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
-clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
+clang_packages="clang-22 libclang-rt-22-dev" # includes the sanitizer and libFuzzer runtimes
 format_packages="black clang-format-22 git"
-lint_packages="$clang_packages clang-tidy lua-check pyflakes3 shellcheck"
-arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
+lint_packages="clang-tidy-22 lua-check pyflakes3 shellcheck"
+# Debian's cross GCC is too old to compile the source. It provides the linker and libgcc for Clang.
+arm64_packages="clang-22 gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 vm_packages="e2fsprogs qemu-system-x86"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
-# Packages from npm. Debian has no StyLua, and ESLint 9 is the last that runs on Debian 12's Node.js.
+# Packages from npm. Debian has no StyLua, and its ESLint is too old.
 npm_format_packages="@johnnymorganz/stylua@2.6.0"
-npm_lint_packages="eslint@9.39.5 @eslint/js@9.39.5 globals@17.16.0"
-# Names on conda-forge.
-newest_packages="gcc cmake ninja pkg-config lua=5.4 libevent msgpack-c xxhash jansson libmd openssl libcurl
-    libnghttp2 protobuf-c cmocka zlib"
+npm_lint_packages="eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0"
 
 is_installed() {
     for choice in $(echo "$1" | tr '|' ' '); do
@@ -212,13 +210,13 @@ install_servers() {
 
 # install_npm_packages NAME@VERSION...: installs them in build/npm/ unless they are already there.
 install_npm_packages() {
+    use_node
     missing_npm=
     for package; do
         grep -qsF "\"version\": \"${package##*@}\"" "build/npm/node_modules/${package%@*}/package.json" ||
             missing_npm="$missing_npm $package"
     done
     [ -n "$missing_npm" ] || return 0
-    command -v npm >/dev/null || install_packages npm
     log "installing in build/npm/:$missing_npm"
     # shellcheck disable=SC2086 # a list of words
     npm install --prefix build/npm --save-exact --ignore-scripts --no-audit --no-fund $missing_npm >&2
@@ -230,17 +228,102 @@ install_formatters() {
     install_npm_packages $npm_format_packages
 }
 
-# Makes the following commands use the latest compiler and libraries. To upgrade them, remove build-newest/.
-use_newest_toolchain() {
-    toolchain=$PWD/build-newest/toolchain
-    if [ ! -e "$toolchain/include/uthash.h" ]; then
-        command -v micromamba >/dev/null || usage_error "the preset \"newest\" requires micromamba; install it"
-        # shellcheck disable=SC2086
-        micromamba create --yes --quiet --prefix "$toolchain" --override-channels --channel conda-forge \
-            $newest_packages >&2
-        cp /usr/include/uthash.h "$toolchain/include/" # conda-forge has no package.
-    fi
-    export PATH="$toolchain/bin:$PATH" PKG_CONFIG_LIBDIR="$toolchain/lib/pkgconfig"
+# ---- toolchain ----------------------------------------------------------------------------------
+
+# Debian's GCC, CMake and Node.js are too old. Those that the host lacks come from conda-forge. Only
+# selected programs enter the PATH, because the packages bring their own curl, openssl and others.
+toolchain=$PWD/build-toolchain
+PATH=$toolchain/bin:$PATH
+
+has_compiler() {
+    printf '#if __GNUC__ < 16 && __clang_major__ < 22\n#error\n#endif\n' | cc -E - >/dev/null 2>&1
+}
+
+has_cmake() {
+    case $(cmake --version 2>/dev/null) in
+    'cmake version '[0-3].* | 'cmake version 4.'[0-3].* | '') false ;;
+    esac
+}
+
+has_node() {
+    node_version=$(node --version 2>/dev/null) && command -v npm >/dev/null || return 1
+    node_version=${node_version#v}
+    [ "${node_version%%.*}" -ge 26 ]
+}
+
+# install_tool NAME PACKAGE [PROGRAM...]: installs the package, and adds the programs to the PATH.
+# Each package has its own prefix. GCC would otherwise link with the libraries of the others.
+install_tool() {
+    prefix=$toolchain/${2%%[_=]*}
+    log "installing in build-toolchain/: $2"
+    rm -rf "$prefix" # An interrupted installation is incomplete.
+    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$2" >&2 || {
+        log "./do $subcommand: cannot install $1; correct the micromamba error above or install it manually"
+        exit 1
+    }
+    shift 2
+    mkdir -p "$toolchain/bin"
+    for tool; do
+        ln -sf "$prefix/bin/$tool" "$toolchain/bin/"
+    done
+    hash -r # The shell remembers where it has found the old programs.
+}
+
+# conda-forge's GCC is set up for conda-forge's libraries. This makes it use those of the host.
+install_gcc() {
+    case $(uname -m) in
+    x86_64) platform=linux-64 ;;
+    *) platform=linux-$(uname -m) ;;
+    esac
+    install_tool "GCC 16" "gcc_impl_$platform=16"
+    target=$(uname -m)-conda-linux-gnu
+    # The specs would write the prefix into each binary as a search path for libraries.
+    rm -f "$prefix/lib/gcc/$target"/*/specs
+    for tool in gcc-ar gcc-nm gcc-ranlib gcov; do
+        ln -sf "$prefix/bin/$target-$tool" "$toolchain/bin/$tool"
+    done
+    cat >"$toolchain/bin/gcc" <<TEXT
+#!/bin/sh
+prefix=\${0%/*}/../gcc
+# The host lacks the runtime libraries of this GCC's sanitizers.
+case \$* in *-fsanitize=*) set -- "\$@" "-Wl,-rpath,\$prefix/lib" ;; esac
+exec "\$prefix/bin/$target-gcc" --sysroot=/ "\$@"
+TEXT
+    chmod +x "$toolchain/bin/gcc"
+    ln -sf gcc "$toolchain/bin/cc"
+}
+
+# require_micromamba TOOLS: exits unless the missing tools can be installed.
+require_micromamba() {
+    ! command -v micromamba >/dev/null || return 0
+    log "./do $subcommand: cannot find $1 in the PATH; install that or a later version, or install"
+    log "micromamba, with which ./do sets it up in build-toolchain/; see conf/guide/setup.md"
+    exit 1
+}
+
+# CMake checks a compiler that CC names.
+use_toolchain() {
+    missing_gcc='' missing_cmake=''
+    [ -n "${CC:-}" ] || has_compiler || missing_gcc="GCC 16"
+    has_cmake || missing_cmake="CMake 4.4"
+    [ -n "$missing_gcc$missing_cmake" ] || return 0
+    require_micromamba "$missing_gcc${missing_gcc:+${missing_cmake:+ and }}$missing_cmake"
+    [ -z "$missing_gcc" ] || install_gcc
+    [ -z "$missing_cmake" ] || install_tool "$missing_cmake" cmake=4.4 cmake ctest
+}
+
+use_node() {
+    ! has_node || return 0
+    require_micromamba "Node.js 26 with npm"
+    install_tool "Node.js 26" nodejs=26 node npm
+}
+
+# install_build_tools [PACKAGE...]: installs what every build needs, and the given packages. The
+# compiler comes first, because the probes for headers need it.
+install_build_tools() {
+    use_toolchain
+    # shellcheck disable=SC2086
+    install_packages $build_packages "$@"
 }
 
 # ---- building -----------------------------------------------------------------------------------
@@ -257,8 +340,7 @@ build_preset() {
 
 # build_binary [CMAKE_OPTION...]
 build_binary() {
-    # shellcheck disable=SC2086
-    install_packages $build_packages
+    install_build_tools
     build_preset release "$@"
     cmake --build build --parallel "$(jobs)" --target moonkeeper
 }
@@ -266,11 +348,10 @@ build_binary() {
 # build_tests PRESET DIRECTORY
 build_tests() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
+    install_build_tools $test_packages
     # shellcheck disable=SC2086
     case $1 in
     clang | msan | tsan) install_packages $clang_packages ;;
-    newest) use_newest_toolchain ;;
     esac
     build_preset "$1" -DMK_TESTS=ON
     case $1 in
@@ -304,7 +385,7 @@ test_arm64() {
     # shellcheck disable=SC2086
     tests/arm64/sysroot.sh build-arm64/sysroot $library_packages libcmocka-dev
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
+    install_build_tools $test_packages
     build_preset release -DMK_TESTS=ON
     cmake --build build --parallel "$(jobs)" --target moonkeeper swarm # for the comparison of traces
     build_tests arm64 build-arm64
@@ -375,7 +456,7 @@ do_format() {
 do_lint() {
     install_formatters
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages $lint_packages
+    install_build_tools $test_packages $lint_packages
     # shellcheck disable=SC2086
     install_npm_packages $npm_lint_packages
     build_preset release -DMK_TESTS=ON -DMK_STRICT=ON
@@ -387,7 +468,7 @@ do_lint() {
 # build_benches TARGET...: builds test programs with the optimizations of the release binary.
 build_benches() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
+    install_build_tools $test_packages
     build_preset bench
     cmake --build build-bench --parallel "$(jobs)" --target "$@" >&2
 }
@@ -407,6 +488,7 @@ do_bench_program() {
     packages=$(sed -n 's/^# Packages: //p' "tests/bench/$name.py")
     # shellcheck disable=SC2086
     [ -z "$packages" ] || install_servers $packages
+    [ "$name" != jobs ] || use_node # for BullMQ
     build_benches moonkeeper bench_load
     exec python3 "tests/bench/$name.py" build-bench/moonkeeper "$@"
 }
@@ -445,7 +527,7 @@ do_swarm() {
 
 do_model() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
+    install_build_tools $test_packages
     build_preset release -DMK_TESTS=ON
     cmake --build build --parallel "$(jobs)" --target raft_model >&2
     [ $# -eq 0 ] || exec build/tests/model/raft_model "$@"
@@ -472,7 +554,7 @@ do_endurance() {
 
 do_mutate() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages lua5.4
+    install_build_tools $test_packages lua5.4
     exec tests/mutate/mutate.py "$@"
 }
 
@@ -490,7 +572,7 @@ do_fuzz() {
         [ -d "tests/fuzz/corpus/$name" ] || usage_error "unknown fuzzer \"$name\"; see tests/fuzz/corpus/"
     done
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages $clang_packages
+    install_build_tools $test_packages $clang_packages
     build_preset fuzz
     cmake --build build-fuzz --parallel "$(jobs)" --target fuzzers >&2
     failed=0
@@ -525,8 +607,7 @@ do_reference() {
 package_portable() {
     grep -qsx VERSION_CODENAME=bookworm /etc/os-release ||
         usage_error "--portable requires Debian 12; run it in a container or chroot of that release"
-    # shellcheck disable=SC2086
-    install_packages $build_packages
+    install_build_tools
     build_preset portable
     cmake --build build-portable --parallel "$(jobs)" >&2
     # shellcheck disable=SC2086
@@ -538,7 +619,7 @@ do_package() {
     version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
     [ "$*" != --portable ] || package_portable
     # shellcheck disable=SC2086
-    install_packages $build_packages $package_packages
+    install_build_tools $package_packages
     dir=build/package
     if [ "${1:-}" = --from ]; then
         MK_BUILD_DIR=$(realpath "${2:?--from requires a build directory}")
@@ -566,7 +647,7 @@ do_package() {
 
 do_dependencies() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages $arm64_packages ansible-core
+    install_build_tools $test_packages $arm64_packages ansible-core
 }
 
 subcommand=${1:-help}

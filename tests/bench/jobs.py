@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-# Packages: redis-server nodejs|npm
+# Packages: redis-server
 """Measures the bundled tasks and cron scripts at scale, and prints a table of the results.
 
 Each case uses three nodes with the default limits. A case first fills a paused queue, and then starts
@@ -22,7 +22,7 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from compare import Client, ProductionCluster, RpcError, free_ports, wait_until  # noqa: E402
 from hooks import alternate  # noqa: E402
 
-NPM_PACKAGES = ["bullmq@6.9.0", "ioredis@6.2.0"]
+NPM_PACKAGES = ["bullmq@6.9.14", "ioredis@6.2.0"]
 BULLMQ_SCRIPT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "lib", "bullmq.js")
 NODES, SLOTS = 3, 16
 EMPTY_TASKS, PROGRAM_TASKS = 10000, 2000

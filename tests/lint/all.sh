@@ -39,7 +39,7 @@ check() {
 # Reads the files from standard input. Limiting the analyzer to 50,000 states per function (default:
 # 225,000) gave the same findings in a third of the time.
 tidy() {
-    output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy --quiet -p "$build" --extra-arg=-Xclang \
+    output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy-22 --quiet -p "$build" --extra-arg=-Xclang \
         --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1) && return
     echo "$output" | grep -v ' generated\.$'
     false
@@ -74,7 +74,7 @@ headers() {
     flags=$(pkg-config --cflags lua5.4)
     # shellcheck disable=SC2086 # Word splitting is intended.
     find src tests/history tests/swarm -name '*.h' -print0 |
-        xargs -0 -P "$(nproc)" -I{} cc -std=gnu11 -fsyntax-only -Isrc -Itests $flags -x c {}
+        xargs -0 -P "$(nproc)" -I{} "${CC:-cc}" -std=c23 -D_GNU_SOURCE -fsyntax-only -Isrc -Itests $flags -x c {}
 }
 
 lua() {
