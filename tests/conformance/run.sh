@@ -14,8 +14,8 @@ cmake -DROOT="$PWD/lua" -DOUT="$top/embedded.c" -DSYMBOL=embedded_files \
 
 # Builds $root/test with the headers and libraries of $root. CMake would need all dependencies.
 build() {
-    "$cpu-linux-gnu-gcc" -std=c11 -O2 -D_GNU_SOURCE -DMK_VERSION='""' -Isrc \
-        -ffunction-sections -Wl,--gc-sections \
+    clang-22 --target="$cpu-linux-gnu" --gcc-toolchain=/usr -std=c23 -O2 -ffp-contract=off \
+        -D_GNU_SOURCE -DMK_VERSION='""' -Isrc -ffunction-sections -Wl,--gc-sections \
         --sysroot="$root" -isystem "$root/usr/include/$cpu-linux-gnu" -isystem "$root/usr/include" \
         -isystem "$root/usr/include/lua5.4" -B"$libraries" -L"$libraries" -o "$root/test" \
         tests/unit/machine/test_conformance.c "$top/embedded.c" src/base/*.c src/wire/*.c src/auth/*.c \
