@@ -12,7 +12,7 @@ Usage: tests/fresh_root.sh RELEASE [demo|test] [ARGUMENT...]
 Installs a minimal RELEASE (trixie, bookworm, ...) into a temporary directory, clones the last
 commit there, and runs ./do demo and ./do test, or only the given command. The commands run as an
 ordinary user with sudo, with a space in the checkout path and an unreadable directory in PATH.
-Requires root. The installation is removed afterward.
+Requires root, and micromamba, which it copies there. The installation is removed afterward.
 TEXT
 }
 
@@ -45,6 +45,7 @@ inside() {
         mkdir "$root/$directory"
         mount --bind "$top/$directory" "$root/$directory"
     done
+    copy_micromamba "$root"
     add_tester
     if [ $# -gt 0 ]; then
         as_tester "$@"

@@ -9,10 +9,10 @@ usage() {
     cat <<'TEXT'
 Usage: tests/containers/engine.sh [--online] COMMAND...
 
-Runs COMMAND in private namespaces, where podman and docker-compose work and the image debian:12-slim
-exists. There is no route to the outside, and all containers and volumes disappear when COMMAND exits.
+Runs COMMAND in private namespaces, where podman and docker-compose work and the base images
+exist. There is no route to the outside, and all containers and volumes disappear when COMMAND exits.
 With --online, COMMAND uses the machine's network, and the images that it builds are kept in $MK_IMAGES
-(default: build/images/containers). Requires root and Debian, and installs any missing packages.
+(default: build/images/containers). Requires root, Debian and micromamba, and installs missing packages.
 TEXT
 }
 
@@ -111,14 +111,25 @@ install_packages() {
     DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "$@"
 }
 
-# A minimal installation stands in for the image of the registry.
-create_base_image() {
+# import_root IMAGE
+import_root() {
+    tar -C "$images/root" --exclude='*.deb' -c . | in_namespaces --online podman import --quiet \
+        --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' - "$1" >&2
+}
+
+# A minimal installation stands in for the images of the registry.
+create_base_images() {
     mkdir -p "$images"
     [ -d "$images/root" ] || "$source/tests/systemd/image.sh" bookworm "$images/root" apt
-    tar -C "$images/root" --exclude='*.deb' -c . | in_namespaces --online podman import --quiet \
-        --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' - docker.io/library/debian:12-slim >&2
+    import_root docker.io/library/debian:12-slim
+    (
+        # shellcheck source=tests/lib/fresh_root.sh
+        . "$source/tests/lib/fresh_root.sh"
+        copy_micromamba "$images/root"
+    )
+    import_root mambaorg/micromamba:debian12-slim
     rm -rf "$images/root"
-    touch "$images/has-base"
+    touch "$images/has-bases"
 }
 
 case ${1:--h} in
@@ -126,7 +137,7 @@ case ${1:--h} in
 --inside) inside "${@:2}" ;;
 *)
     install_packages >&2
-    [ -e "$images/has-base" ] || create_base_image
+    [ -e "$images/has-bases" ] || create_base_images
     in_namespaces "$@"
     ;;
 esac

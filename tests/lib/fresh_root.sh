@@ -37,6 +37,17 @@ install_release() {
     ln -sf pts/ptmx "$root/dev/ptmx"
 }
 
+# copy_micromamba ROOT: copies the host's micromamba, and the certificates that the host trusts.
+copy_micromamba() {
+    micromamba=$(command -v micromamba) || {
+        log "$0: cannot find micromamba; install it"
+        exit 2
+    }
+    cp "$micromamba" "$1/usr/local/bin/"
+    cp "${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}" "$1/usr/local/share/ca-certificates/host.crt"
+    chroot "$1" update-ca-certificates >/dev/null 2>&1
+}
+
 # Prints the host's Debian mirror, or nothing if apt has no package lists.
 host_mirror() {
     codename=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
