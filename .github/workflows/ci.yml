@@ -28,13 +28,13 @@ jobs:
           apt-get install --yes --no-install-recommends ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
 
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The checks need the history, from which they also build the last release.
           persist-credentials: false
 
-      # For the Lua language server, which Debian lacks.
-      - uses: mamba-org/setup-micromamba@v2
+      # For GCC 16, CMake 4.4, Node.js 26 and the Lua language server, which Debian lacks.
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
@@ -43,7 +43,7 @@ jobs:
 
       - name: Save the logs
         if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: build/ci/
