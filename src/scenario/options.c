@@ -90,13 +90,13 @@ static void parse_duration_range(struct parser *p, void *out)
     } else {
         min = max = read_f64(&p->r);
     }
-    if (check_read(p, expected) && !(min >= 0 && min <= max && max <= DURATION_MS_MAX)) {
+    if (check_read(p, expected) && !(min >= 0 && min <= max && max <= (double)DURATION_MS_MAX)) {
         fail(p, expected);
     }
     if (p->err == ERR_OK) {
         struct target_range *range = out;
-        range->min_us = (uint64_t)(min * US_PER_MS);
-        range->max_us = (uint64_t)(max * US_PER_MS);
+        range->min_us = (uint64_t)(min * (double)US_PER_MS);
+        range->max_us = (uint64_t)(max * (double)US_PER_MS);
     }
 }
 

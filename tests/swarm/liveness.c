@@ -292,7 +292,8 @@ static void check_interruptions(const struct run *r)
         bool may_restart = !r->is_tolerated && strcmp(run->name, LEADER_WORKER) == 0;
         if (run->ended && run->status != 0 && !may_restart) {
             safety_fail(cluster_safety(r->cluster), run->host, "delays do not interrupt work",
-                        "%s was stopped at %.3f s", run->name, (double)run->ended_us / SECOND);
+                        "%s was stopped at %.3f s", run->name,
+                        (double)run->ended_us / (double)SECOND);
         }
     }
 }
@@ -336,7 +337,7 @@ static void check_writes(struct run *r)
         r->writes_us = now_us;
     } else if (now_us - r->writes_us > WRITE_GAP_US_MAX) {
         safety_fail(cluster_safety(r->cluster), 0, "clients make progress",
-                    "no write has completed since %.3f s", (double)r->writes_us / SECOND);
+                    "no write has completed since %.3f s", (double)r->writes_us / (double)SECOND);
     }
 }
 

@@ -137,7 +137,7 @@ void health_check_clock(struct node *n, struct problems *out)
             continue;
         }
         peers++;
-        if (fabs(link->health.clock_offset_ms) > HEALTH_CLOCK_SKEW_MS_MAX) {
+        if (fabs(link->health.clock_offset_ms) > (double)HEALTH_CLOCK_SKEW_MS_MAX) {
             skewed++;
             offset_ms = link->health.clock_offset_ms;
         }

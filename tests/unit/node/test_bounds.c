@@ -164,7 +164,7 @@ static void pending_calls_are_cheap_to_hold_and_expire(void **ctx)
         reads_tick(n, node_now(n));
     }
     double ticks_s = (double)(clock() - began) / CLOCKS_PER_SEC;
-    assert_true(ticks_s / TICKS < 500e-6); /* 0.1 us on an idle host. */
+    assert_true(ticks_s / (double)TICKS < 500e-6); /* 0.1 us on an idle host. */
     began = clock();
     assert_true(cluster_run(c, SECOND));
     double end_s = (double)(clock() - began) / CLOCKS_PER_SEC;
@@ -172,7 +172,7 @@ static void pending_calls_are_cheap_to_hold_and_expire(void **ctx)
         assert_int_equal(a[i].count, 1);
     }
     assert_true(end_s < 3); /* 0.03 s on an idle host; 20 s with the bug. */
-    print_message("tick: %.2f us, expiry of all calls: %.0f ms\n", ticks_s / TICKS * 1e6,
+    print_message("tick: %.2f us, expiry of all calls: %.0f ms\n", ticks_s / (double)TICKS * 1e6,
                   end_s * 1e3);
     rig_end(c);
 }

@@ -160,10 +160,10 @@ static void failed_transfers_back_off(void **ctx)
     raft_term term = cluster_term(c);
     for (uint32_t i = 0; i < 3; i++) {
         if (i != leader) {
-            const struct sim_net_drop drop = {.types =
-                                                  1U << (SIM_FRAME_RAFT + RAFT_MESSAGE_TIMEOUT_NOW),
-                                              .probability = 1,
-                                              .count = UINT64_MAX};
+            const struct sim_net_drop drop = {
+                .types = 1U << (SIM_FRAME_RAFT + (unsigned)RAFT_MESSAGE_TIMEOUT_NOW),
+                .probability = 1,
+                .count = UINT64_MAX};
             sim_net_drop(cluster_net(c), leader, i, &drop);
         }
     }

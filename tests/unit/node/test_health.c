@@ -20,10 +20,11 @@ static void blocked_script_thread_ends_readiness(void **state)
     struct node *n = sim_process_node(cluster_host(c, 0));
     /* Nothing drives this host, so it appears to remain in its first run. */
     struct script_host *original = n->scripts;
-    n->scripts = script_host_new(&(struct script_options){.clock = n->ports.clock,
-                                                          .request = drop_request,
-                                                          .entropy = n->ports.entropy,
-                                                          .node = {"n1", "", "", ""}});
+    n->scripts = script_host_new(
+        &(struct script_options){.clock = n->ports.clock,
+                                 .request = drop_request,
+                                 .entropy = n->ports.entropy,
+                                 .node = {.id = "n1", .addr = "", .version = "", .cluster = ""}});
     n->scripts->current_run = 1;
     n->scripts->running_app = "billing";
     assert_true(cluster_run(c, 5 * SECOND));

@@ -243,7 +243,9 @@ static void drop_rule_honors_type_link_and_count(void **state)
     struct fixture f;
     open_fixture(&f, false, jittery);
     const struct sim_net_drop three_votes = {
-        .types = 1u << (SIM_FRAME_RAFT + RAFT_MESSAGE_VOTE), .probability = 1, .count = 3};
+        .types = 1u << (SIM_FRAME_RAFT + (unsigned)RAFT_MESSAGE_VOTE),
+        .probability = 1,
+        .count = 3};
     sim_net_drop(f.net, 0, 1, &three_votes);
     for (uint32_t i = 0; i < 10; i++) {
         send_message(&f, 0, 1, RAFT_MESSAGE_VOTE);
@@ -257,7 +259,7 @@ static void drop_rule_honors_type_link_and_count(void **state)
     assert_int_equal(f.hosts[2].received_count, 10);
     assert_int_equal(f.hosts[0].downs, 0);
     struct sim_net_count votes =
-        sim_net_sent(f.net, 0, 1, (enum sim_frame)(SIM_FRAME_RAFT + RAFT_MESSAGE_VOTE));
+        sim_net_sent(f.net, 0, 1, (enum sim_frame)(SIM_FRAME_RAFT + (unsigned)RAFT_MESSAGE_VOTE));
     assert_int_equal(votes.frames, 10);
     assert_int_equal(votes.bytes, 40);
     close_fixture(&f);
