@@ -41,7 +41,7 @@ check() {
 tidy() {
     output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy-22 --quiet -p "$build" --extra-arg=-Xclang \
         --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1) && return
-    echo "$output" | grep -v ' generated\.$'
+    echo "$output" | grep -vE ' generated\.$|^\[[0-9/]+\] Processing file '
     false
 }
 

@@ -569,6 +569,7 @@ static curl_socket_t take_unix_socket(void *ctx, curlsocktype purpose,
         c->full_listener = open_full_listener();
     }
     address->addrlen = sizeof address->addr;
+    /* NOLINTNEXTLINE(clang-analyzer-unix.StdCLibraryFunctions): the call fails for -1 */
     if (getsockname(c->full_listener, &address->addr, &address->addrlen) != 0) {
         return CURL_SOCKET_BAD;
     }
