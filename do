@@ -28,7 +28,7 @@ Usage: ./do COMMAND
       --repeat N        Run each test N times, and fail if any run fails
       --stress          Load every CPU and delay every disk sync during the tests
   coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
-                        line coverage report to build-coverage/report/
+                        line coverage report to build-coverage/report/; requires gcovr 8 or micromamba
   format [FILE...]      Format the C, Lua and Python files, or only the named ones
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck, pyflakes and
                         shellcheck, and on new files also ESLint and the Lua language server;
@@ -287,6 +287,8 @@ install_gcc() {
 prefix=\${0%/*}/../gcc
 # The host lacks the runtime libraries of this GCC's sanitizers.
 case \$* in *-fsanitize=*) set -- "\$@" "-Wl,-rpath,\$prefix/lib" ;; esac
+# Parallel link-time optimization writes the prefix into a makefile without quoting it.
+case \$prefix in *' '*) export MAKE=false ;; esac
 exec "\$prefix/bin/$target-gcc" --sysroot=/ "\$@"
 TEXT
     chmod +x "$toolchain/bin/gcc"
@@ -316,6 +318,16 @@ use_node() {
     ! has_node || return 0
     require_micromamba "Node.js 26 with npm"
     install_tool "Node.js 26" nodejs=26 node npm
+}
+
+# The gcovr of Debian 12 cannot parse the output of GCC 16's gcov.
+use_gcovr() {
+    case $(gcovr --version 2>/dev/null) in
+    'gcovr '[0-7].* | '')
+        require_micromamba "gcovr 8"
+        install_tool "gcovr 8" gcovr=8 gcovr
+        ;;
+    esac
 }
 
 # install_build_tools [PACKAGE...]: installs what every build needs, and the given packages. The
@@ -436,7 +448,7 @@ do_test() {
 }
 
 do_coverage() {
-    install_packages gcovr
+    use_gcovr
     mkdir -p build-coverage/report
     find build-coverage -name '*.gcda' -delete
     status=0
