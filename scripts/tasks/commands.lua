@@ -389,7 +389,11 @@ return {
       { "concurrency-key", "KEY", "run after the earlier tasks of this kind that have this key" },
       { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },
       { "nodes", "ID,...", "run only on these nodes" },
-      { "exclusive", false, "stop the task if its node is cut off (default: with retries or a concurrency key)" },
+      {
+        "exclusive",
+        false,
+        "stop the task if its node is cut off (default: with retries or a concurrency key)",
+      },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
       QUEUE,

@@ -149,7 +149,13 @@ local function print_task_kinds(kinds)
   )
   for _, kind in ipairs(kinds) do
     if kind.hold then
-      cli.printf("%s (queue %s) is held by task %s until %s", kind.kind, kind.queue, kind.hold.id, cli.format_time(kind.hold.until_ms))
+      cli.printf(
+        "%s (queue %s) is held by task %s until %s",
+        kind.kind,
+        kind.queue,
+        kind.hold.id,
+        cli.format_time(kind.hold.until_ms)
+      )
     end
   end
 end

@@ -199,7 +199,9 @@ local function time_left_ms(record, overdue_ms)
     since_ms = math.min(since_ms, progress_ms)
   end
   local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
-  return math.max(since_ms, resumed_ms, record.released_ms or 0) + overdue_ms - core.median_wall_ms()
+  return math.max(since_ms, resumed_ms, record.released_ms or 0)
+    + overdue_ms
+    - core.median_wall_ms()
 end
 
 -- Passes the status of a kind to the hook `examine`, and updates its entry in `deadlines`. Returns

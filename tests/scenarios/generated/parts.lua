@@ -36,7 +36,11 @@ local function submit(node, key)
 end
 
 local function submit_with_key(node, key)
-  node:propose("mk.jobs", "submit", { queue = "jobs", kind = "job", args = key, concurrency_key = "one" })
+  node:propose(
+    "mk.jobs",
+    "submit",
+    { queue = "jobs", kind = "job", args = key, concurrency_key = "one" }
+  )
 end
 
 -- The idempotency key allows only one task, whose attempts must not overlap.

@@ -106,7 +106,12 @@ t.describe("a command for many tasks", function()
     repeat
       local index = t.ok(c:propose("kv", "set", { key = "filler", value = 1 })).index
     until index >= 0x100
-    submit(c, "plain", key, { name = "first", steps = { "postpone" }, ms = 3600000, hold = not key })
+    submit(
+      c,
+      "plain",
+      key,
+      { name = "first", steps = { "postpone" }, ms = 3600000, hold = not key }
+    )
     c:run_for(1000)
     return c, tasks.submit_copies(c, 250, { kind = "plain", concurrency_key = key, args = {} })
   end

@@ -279,7 +279,8 @@ t.it("full batches of tasks with long concurrency keys stay within the limits [s
   local self = connect(c, { [kind] = { policy = policy } })
   local at_ms = c:node(1):eval "return mk.time.wall_ms()" + 2000
   for i = 1, 400 do
-    local task = { kind = kind, concurrency_key = ("%255d"):format(i % 200), key = ("%255d"):format(i) }
+    local task =
+      { kind = kind, concurrency_key = ("%255d"):format(i % 200), key = ("%255d"):format(i) }
     task.nodes, task.at_ms = { "node " .. i }, at_ms
     self:propose("submit", task)
   end
@@ -290,7 +291,10 @@ t.it("full batches of tasks with long concurrency keys stay within the limits [s
   for i, class in ipairs(self:query("poll", { limit = 50 }).classes) do
     wanted[i] = { class = class.key, count = 1, lease = 7 }
   end
-  local reply = self:propose("exchange", { node = "n1", slots = 50, results = {}, wanted = wanted, version = 0 })
+  local reply = self:propose(
+    "exchange",
+    { node = "n1", slots = 50, results = {}, wanted = wanted, version = 0 }
+  )
   for i, run in ipairs(reply.claimed) do
     results[i] = { id = run.id, token = reply.version, outcome = "interrupted", lost_lease = 7 }
   end
