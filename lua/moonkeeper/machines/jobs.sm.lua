@@ -1610,6 +1610,11 @@ end
 local function submit(st, args, meta)
   local defect
   for name, value in pairs(args) do
+    -- A whole float, such as 1e2 in JSON, counts as an integer.
+    if math.type(value) == "float" and name ~= "args" then
+      value = math.tointeger(value) or value
+      args[name] = value
+    end
     defect = defect or check_field(name, value)
   end
   defect = defect or check_combination(args)

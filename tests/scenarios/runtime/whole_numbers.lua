@@ -97,12 +97,14 @@ t.it("a fraction is still refused", function()
   end
 end)
 
-t.it("a setting of the type integer accepts a whole float", function()
+t.it("a setting and a submission over HTTP accept a whole float", function()
   local c <close> = t.cluster { n = 1 }
   c:program("work", { run_ms = 1 })
   c:start()
   local kind = { argv = { "work" }, timeout_ms = 3600e3, retries = 4 / 2 }
   t.ok(c:deploy("tasks", "bundled:tasks", { config = { kinds = { k = kind } }, trial_ms = 0 }))
-  local body = '{"kind": "k"}'
+  local body = '{"kind": "k", "delay_ms": 1e2}'
   t.match(t.ok(c:node(1):http("POST", "/queues/tasks?wait_ms=5000", body)).body, '"state":"done"')
+  local refusal = t.ok(c:node(1):http("POST", "/queues/tasks", '{"kind": "k", "delay_ms": 0.5}'))
+  t.match(refusal.body, "delay_ms must be an integer")
 end)
