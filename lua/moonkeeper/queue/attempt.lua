@@ -17,7 +17,6 @@
 -- `is_planned` if the node or the app is stopping in good order. README.md defines the other terms.
 local Retry = require "moonkeeper.util.retry_request"
 local callback = require "moonkeeper.util.callback"
-local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local fence = require "moonkeeper.api.lease.fence"
@@ -418,7 +417,6 @@ local function conclude_program(self, result)
   if result.output ~= self.process.recent then
     result.is_output_cut = true
   end
-  result.output = config.conceal(result.output) -- The result is replicated.
   self.log:close(result.outcome == "ok" or result.outcome == "postponed")
 end
 
