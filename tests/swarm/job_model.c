@@ -114,35 +114,43 @@ static const char *get_run_id(const struct sim_run *run)
     return run->arguments;
 }
 
-static bool has_succeeded(const struct job_model *m, const struct job_record *record)
+static bool has_exited_with(const struct job_model *m, const struct job_record *record, int code)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
     for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
         const struct sim_run *run = sim_programs_run(programs, i);
-        if (run->ended && run->status == 0 && is_text(get_run_id(run), record->name)) {
+        if (run->ended && run->status == code && is_text(get_run_id(run), record->name)) {
             return true;
         }
     }
     return false;
 }
 
-/* A worker or cron job has one process at a time, and so does each exclusive task. */
-static void check_overlap(const struct job_model *m, uint64_t number)
+/* Returns the name that the programs of a kind have in common if they must not overlap. */
+static const char *get_exclusive_scope(struct job_model *m, const struct sim_run *run)
+{
+    if (is_text(run->name, JOB_KEYED_TASK)) {
+        return get_record(m, get_run_id(run))->key;
+    }
+    return is_text(run->name, JOB_EXCLUSIVE_TASK) ? get_run_id(run) : run->name;
+}
+
+/* A worker, cron job, exclusive task or concurrency key has one process at a time. */
+static void check_overlap(struct job_model *m, uint64_t number)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
     const struct sim_run *run = sim_programs_run(programs, number);
     if (is_text(run->name, JOB_SHORT_TASK) || is_text(run->name, JOB_FAILING_TASK)) {
         return;
     }
-    bool is_task = is_text(run->name, JOB_EXCLUSIVE_TASK);
+    const char *scope = get_exclusive_scope(m, run);
     for (uint64_t i = 0; i < number; i++) {
         const struct sim_run *other = sim_programs_run(programs, i);
-        if (is_text(other->name, run->name) &&
-            (!is_task || is_text(get_run_id(other), get_run_id(run))) &&
+        if (is_text(other->name, run->name) && is_text(get_exclusive_scope(m, other), scope) &&
             (!other->ended || other->ended_us > run->started_us)) {
             safety_fail(cluster_safety(m->cluster), run->host, "exclusive work does not overlap",
-                        "%s %s started while it was running on n%" PRIu32, run->name,
-                        get_run_id(run), other->host + 1);
+                        "%s %s started while %s was running on n%" PRIu32, run->name,
+                        get_run_id(run), get_run_id(other), other->host + 1);
         }
     }
 }
@@ -156,6 +164,26 @@ static void check_drain(const struct job_model *m, const struct sim_run *run)
     }
 }
 
+/* A task starts after the earlier ones with its key have finished, and before the later ones start. */
+static void check_order(struct job_model *m, uint32_t host, const struct job_record *task)
+{
+    bool has_predecessor = false;
+    for (uint32_t i = 0; i < m->records_count; i++) {
+        const struct job_record *other = &m->records[i];
+        if (other == task || !is_text(other->key, task->key)) {
+            continue;
+        }
+        const bool is_earlier = other->created < task->created;
+        if (is_earlier ? other->is_open : other->starts > 0) {
+            safety_fail(cluster_safety(m->cluster), host, "tasks with one key run in order",
+                        "%s has started, but the %s task %s is %s", task->name,
+                        is_earlier ? "earlier" : "later", other->name, other->state);
+        }
+        has_predecessor |= is_earlier;
+    }
+    m->keys_passed += has_predecessor && task->starts == 1;
+}
+
 static void check_attempt(struct job_model *m, const struct sim_run *run)
 {
     struct safety *safety = cluster_safety(m->cluster);
@@ -165,9 +193,13 @@ static void check_attempt(struct job_model *m, const struct sim_run *run)
                     "%s has started %" PRIu32 " times with %" PRIu32 " committed attempts",
                     record->name, record->starts, record->claims);
     }
-    /* An attempt that a graceful shutdown interrupts does not count. */
+    if (is_text(run->name, JOB_KEYED_TASK)) {
+        check_order(m, run->host, record);
+    }
+    /* An attempt does not count if it is postponed, or a graceful shutdown interrupts it. */
     bool is_limited = !is_text(run->name, JOB_EXCLUSIVE_TASK) && !is_text(run->name, JOB_HUNG_CRON);
-    if (is_limited && record->starts > 1 + JOB_RETRIES + record->shutdowns) {
+    if (is_limited &&
+        record->starts > 1 + JOB_RETRIES + record->shutdowns + record->postponements) {
         safety_fail(safety, run->host, "work starts at most 1 + retries times",
                     "%s has started %" PRIu32 " times", record->name, record->starts);
     }
@@ -267,6 +299,12 @@ static bool is_open_state(const char *state)
     return is_text(state, "queued") || is_text(state, "running");
 }
 
+static bool has_outcome(struct bytes run, const char *expected)
+{
+    char outcome[JOB_TEXT_MAX];
+    return is_text(view_text(run, "outcome", outcome, sizeof outcome), expected);
+}
+
 static void check_task(struct job_model *m, const struct write *w, const struct job_record *task)
 {
     char kind[JOB_TEXT_MAX];
@@ -274,9 +312,12 @@ static void check_task(struct job_model *m, const struct write *w, const struct 
     m->tasks_finished += task->is_open && !is_open_state(w->state);
     bool was_finished = !task->is_open && !task->is_lost; /* or was never submitted */
     /* A task may fail only after its last attempt, which an exclusive task never reaches. */
-    bool may_fail = !is_text(kind, JOB_EXCLUSIVE_TASK) && task->claims > JOB_RETRIES;
-    if (was_finished || (is_text(w->state, "done") && !has_succeeded(m, task)) ||
-        (is_text(w->state, "failed") && !may_fail)) {
+    bool may_fail =
+        !is_text(kind, JOB_EXCLUSIVE_TASK) && task->claims > JOB_RETRIES + task->postponements;
+    bool must_fail = has_outcome(w->value, "failed") && view_u64(w->value, "code") == JOB_FAIL_CODE;
+    m->tasks_given_up += must_fail;
+    if (was_finished || (is_text(w->state, "done") && !has_exited_with(m, task, 0)) ||
+        (is_text(w->state, "failed") ? !may_fail && !must_fail : must_fail)) {
         safety_fail(cluster_safety(m->cluster), w->host, "task records are true",
                     "%s of kind %s has become %s after %" PRIu32 " attempts", task->name, kind,
                     w->state, task->claims);
@@ -373,9 +414,14 @@ static void observe_run(struct job_model *m, uint32_t host, struct bytes value)
     bool is_claim = is_text(state, "running") && view_u64(value, "token") != run->token;
     if (run->created == 0) {
         run->created = m->applied;
+        view_text(value, "concurrency_key", run->key, sizeof run->key);
     }
     if (is_claim || !is_text(state, run->state)) {
         (is_task ? check_task : check_cron_run)(m, &w, run);
+    }
+    if (is_text(run->state, "running") && has_outcome(value, "postponed")) {
+        run->postponements++;
+        m->tasks_postponed++;
     }
     snprintf(run->state, sizeof run->state, "%s", state);
     run->is_open = is_open_state(state);

@@ -12,6 +12,7 @@
 #define JOB_SHORT_TASK     "short"     /* succeeds */
 #define JOB_FAILING_TASK   "failing"   /* fails, with JOB_RETRIES retries */
 #define JOB_EXCLUSIVE_TASK "exclusive" /* succeeds, with unlimited retries */
+#define JOB_KEYED_TASK     "keyed"     /* succeeds, is postponed or fails for good; has a key */
 #define JOB_FLAKY_CRON     "flaky"     /* fails, with JOB_RETRIES retries; is paused and resumed */
 #define JOB_HUNG_CRON      "hung"      /* never exits, with unlimited retries; is canceled */
 #define JOB_FIRST_WORKER   "first"
@@ -21,6 +22,7 @@
 enum job_app { JOB_APP_TASKS, JOB_APP_CRON, JOB_APPS };
 
 enum { JOB_RETRIES = 2, JOB_WORKERS = 2, JOB_RECORDS_MAX = 512, JOB_TEXT_MAX = 64 };
+enum { JOB_POSTPONE_CODE = 75, JOB_FAIL_CODE = 65 }; /* exit codes of a keyed task */
 
 extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
 
@@ -28,12 +30,14 @@ extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
 struct job_record {
     char name[JOB_TEXT_MAX];  /* task ID, or JOB/SLOT */
     char state[JOB_TEXT_MAX]; /* empty until the run is in its queue */
+    char key[JOB_TEXT_MAX];   /* concurrency key, or empty */
     raft_index created;       /* entry that added the run to its queue */
     bool is_open;             /* submitted, queued or running */
     bool is_lost;             /* a late result may still replace the outcome */
     bool is_canceled;         /* named by a committed cancel command */
     uint64_t token;           /* of the latest attempt */
     uint32_t claims;          /* committed attempts */
+    uint32_t postponements;   /* committed attempts that have used no retry for that reason */
     uint32_t starts;          /* programs that were started */
     uint32_t shutdowns;       /* programs that ran during a graceful shutdown of their node */
 };
@@ -72,6 +76,7 @@ struct job_model {
     bool has_run_unpaused; /* a run has been claimed since the last pause ended */
     struct job_node nodes[SIM_NET_HOSTS_MAX];
     uint64_t tasks_finished, runs_canceled, runs_paused, orders_confirmed, apps_drained;
+    uint64_t keys_passed, tasks_postponed, tasks_given_up;
 };
 
 /* Implements cluster_options.applied. */

@@ -65,6 +65,9 @@
     X(VERSIONS_ACCEPTED, "deployed versions accepted")                                             \
     X(VERSIONS_FAILED, "deployed versions rolled back")                                            \
     X(TASKS_FINISHED, "tasks finished")                                                            \
+    X(KEYS_PASSED, "concurrency keys passed on")                                                   \
+    X(TASKS_POSTPONED, "tasks postponed")                                                          \
+    X(TASKS_GIVEN_UP, "tasks ended by their fail_code")                                            \
     X(RUNS_PAUSED, "cron runs dropped by a pause")                                                 \
     X(RUNS_CANCELED, "cron runs canceled")                                                         \
     X(ORDERS_CONFIRMED, "worker orders carried out")                                               \

@@ -34,6 +34,10 @@ static const char apps_config[] =
     "local function kind(name, retries, exclusive)\n"
     "  return { argv = { name, '{id}' }, retries = retries, exclusive = exclusive }\n"
     "end\n"
+    "local function keyed(name)\n"
+    "  -- The codes must equal JOB_POSTPONE_CODE and JOB_FAIL_CODE.\n"
+    "  return { argv = { name, '{id}' }, retries = retries, postpone_code = 75, fail_code = 65 }\n"
+    "end\n"
     "local function job(name, retries, spread)\n"
     "  return { name = name, argv = { name }, schedule = '* * * * *',\n"
     "    retries = retries, retry_ms = 300, lease_ms = 1000, spread = spread }\n"
@@ -46,6 +50,7 @@ static const char apps_config[] =
     "    move_after_ms = 500, lease_ms = 1400, stop_ms = 500, finish_ms = 500, kinds = {\n"
     "      " JOB_SHORT_TASK " = kind('" JOB_SHORT_TASK "', retries),\n"
     "      " JOB_FAILING_TASK " = kind('" JOB_FAILING_TASK "', retries),\n"
+    "      " JOB_KEYED_TASK " = keyed('" JOB_KEYED_TASK "'),\n"
     "      " JOB_EXCLUSIVE_TASK " = kind('" JOB_EXCLUSIVE_TASK "', 1000, true) } } },\n"
     "  { name = 'cron', script = 'bundled:cron', config = { stop_ms = 500, finish_ms = 500,\n"
     "    jobs = { job('" JOB_FLAKY_CRON "', retries), job('" JOB_HUNG_CRON "', 1000, true) } } },\n"
@@ -122,6 +127,15 @@ static struct fault_plan make_fault_plan(struct run *r, const struct cluster_opt
         plan.request_loss = 0.1 * rng_unit(&r->rng);
     }
     return plan;
+}
+
+/* Sets the exit code of the keyed tasks that start from now on. */
+static void define_keyed_program(struct run *r, int code)
+{
+    const struct sim_program program = {JOB_KEYED_TASK, SIM_EVERY_HOST,
+                                        .run = {.min_us = 1 * MS, .max_us = 2 * SECOND},
+                                        .code = code};
+    sim_programs_define(cluster_programs(r->cluster), &program);
 }
 
 /* The programs that never exit must be killed in half of the runs. */
@@ -230,6 +244,22 @@ static void submit_tasks(struct run *r)
     }
 }
 
+static void submit_keyed_tasks(struct run *r)
+{
+    for (uint32_t count = 1 + pick(r, 3); count > 0; count--) {
+        const struct field key = {"concurrency_key", rng_chance(&r->rng, 0.5) ? "a" : "b"};
+        struct buffer params = {0};
+        write_array(&params, 3);
+        write_text(&params, AUTH_JOBS_MACHINE);
+        write_text(&params, "submit");
+        write_map(&params, 3);
+        write_text_field(&params, "queue", "tasks");
+        write_text_field(&params, "kind", JOB_KEYED_TASK);
+        write_text_field(&params, key.name, key.text);
+        propose_take(r, &params, "submit", key);
+    }
+}
+
 static void request_run_of(struct run *r, const char *job)
 {
     command_queue(r, JOB_APP_CRON, "submit", (struct field){"kind", job});
@@ -281,11 +311,13 @@ static void drain_or_undrain(struct run *r)
 static void on_command(void *ctx, uint64_t unused)
 {
     static void (*const commands[])(struct run *) = {
-        submit_tasks, submit_tasks, request_run,     request_run,
-        cancel_run,   order_worker, pause_or_resume, drain_or_undrain,
+        submit_tasks, submit_tasks,    request_run,      request_run,        cancel_run,
+        order_worker, pause_or_resume, drain_or_undrain, submit_keyed_tasks,
     };
+    static const int codes[] = {0, 0, JOB_POSTPONE_CODE, JOB_POSTPONE_CODE, JOB_FAIL_CODE};
     struct run *r = ctx;
     if (r->is_operating) {
+        define_keyed_program(r, codes[pick(r, sizeof codes / sizeof codes[0])]);
         commands[pick(r, sizeof commands / sizeof commands[0])](r);
         world_after(cluster_world(r->cluster), pick(r, COMMAND_GAP_US_MAX), on_command, r, unused);
     }
@@ -498,6 +530,7 @@ static void run_phases(struct run *r)
     const bool is_safe =
         r->variant == VARIANT_NO_FAULTS ? run_for(r, FAULTS_US) : run_faults(r, FAULTS_US);
     r->is_operating = false;
+    define_keyed_program(r, 0);
     if (!is_safe || !await_recovery(r)) {
         return;
     }
@@ -526,6 +559,9 @@ void swarm_run_operations(const struct swarm_options *options, struct swarm_resu
     define_programs(&r);
     run_phases(&r);
     result->knobs[SWARM_TASKS_FINISHED] = r.model.tasks_finished;
+    result->knobs[SWARM_KEYS_PASSED] = r.model.keys_passed;
+    result->knobs[SWARM_TASKS_POSTPONED] = r.model.tasks_postponed;
+    result->knobs[SWARM_TASKS_GIVEN_UP] = r.model.tasks_given_up;
     result->knobs[SWARM_RUNS_PAUSED] = r.model.runs_paused;
     result->knobs[SWARM_RUNS_CANCELED] = r.model.runs_canceled;
     result->knobs[SWARM_ORDERS_CONFIRMED] = r.model.orders_confirmed;
