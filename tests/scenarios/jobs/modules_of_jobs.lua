@@ -107,8 +107,8 @@ nil
 
 t.describe("mk.jobs", function()
   -- Returns a machine with the serial kind j, and functions for its commands and queries.
-  local function open(overlap)
-    local m, jobs = machine "jobs.sm.lua", {}
+  local function open(overlap, edit)
+    local m, jobs = machine("jobs.sm.lua", edit), {}
     local function send(method, name, args)
       args.queue = "q"
       return t.ok(m[method](m, name, args))
@@ -167,6 +167,34 @@ t.describe("mk.jobs", function()
     end
     return m, jobs
   end
+
+  t.it("keeps its leftovers in the migration from version 4", function()
+    -- This stands in for version 4, which had neither holds nor sweeps.
+    local m <close>, jobs = open("queue", function(source)
+      return source
+        :gsub("\n  version = %d+,", "\n  version = 4,")
+        :gsub('\n  "holds",\n  "sweeps",', "")
+        :gsub("= prune_sweeps%(ctx%)", "= false")
+    end)
+    jobs.add(1)
+    local token = jobs.claim()
+    local limits = { history_bytes = 1 << 20, failed_history_bytes = 1 << 20 }
+    local kinds = { j = {}, renamed = { policy = jobs.kind().policy } }
+    t.ok(m:propose("define", { queue = "q", limits = limits, kinds = kinds }))
+    local function find_leftover()
+      return t.ok(m:query("kind", { queue = "q", kind = "renamed" })).waits_for
+    end
+    t.eq(find_leftover(), "j")
+
+    m:load()
+    t.gt(t.ok(m:query("mk.status", {})).version, 4)
+    t.eq(find_leftover(), "j")
+    jobs.report(1, token, { outcome = "ok" })
+    t.eq(find_leftover(), nil)
+    -- A claim reads the new tables.
+    t.ok(m:propose("submit", { queue = "q", kind = "renamed", slot = "now" }))
+    t.ok(jobs.claim())
+  end)
 
   t.it("skips a slot beyond max_queued, and rejects an outdated cursor", function()
     local m <close>, jobs = open "queue"

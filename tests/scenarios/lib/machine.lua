@@ -26,16 +26,23 @@ function Machine:rejects(code, pattern, command, args)
   t.match(err.message, pattern)
 end
 
--- Starts a single node with lua/moonkeeper/machines/FILE. Assign the result to a <close> variable.
-return function(file)
-  local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/" .. file))
-  local c = t.cluster { n = 1 }
-  c:start()
+-- Installs the machine's source, or what edit(source) returns.
+function Machine:load(edit)
+  local source = edit and edit(self.source) or self.source
   t.ok(
-    c:wait_leader():eval(
+    self.cluster:wait_leader():eval(
       [[return require("moonkeeper.core").request("load", ..., {})]],
       (source:gsub('\n  name = "[%w.]+",', ('\n  name = "%s",'):format(NAME)))
     )
   )
-  return setmetatable({ cluster = c }, Machine)
+end
+
+-- Starts a single node with lua/moonkeeper/machines/FILE, optionally edited as in Machine:load.
+-- Assign the result to a <close> variable.
+return function(file, edit)
+  local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/" .. file))
+  local self = setmetatable({ cluster = t.cluster { n = 1 }, source = source }, Machine)
+  self.cluster:start()
+  self:load(edit)
+  return self
 end

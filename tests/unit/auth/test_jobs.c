@@ -65,6 +65,9 @@ static void each_permission_allows_exactly_its_operations(void **state)
                  {'-', "query"},        {'-', "lock"},        {'-', "read tasks/x"}};
     static const char *const cases[][2] = {
         {"APS", "submit,queue=tasks,kind=mail,args=1,delay_ms=1,at_ms=1,key=k,keep=1"},
+        {"APS", "submit,queue=tasks,kind=mail,concurrency_key=k"},
+        {"AP", "submit,queue=tasks,kind=mail,concurrency_key=k,exclusive=0"},
+        {"AP", "submit,queue=tasks,kind=mail2,concurrency_key=k"},
         {"AP", "submit,queue=tasks,kind=mail2"},
         {"AP", "submit,queue=tasks2,kind=mail"},
         {"AP", "submit,queue=tasks"},
