@@ -2,13 +2,14 @@
 # Packages: redis-server
 """Measures the bundled tasks and cron scripts at scale, and prints a table of the results.
 
-Each case uses three nodes with the default limits. A case first fills a paused queue, and then starts
+Each case uses three nodes. A case first fills a paused queue, and then starts
 the clock by resuming it. BullMQ is installed from npm next to the binary.
 
     ./do bench jobs [--pairs 3] [--only CASE...]"""
 import argparse
 import collections
 import contextlib
+import itertools
 import os
 import pathlib
 import socket
@@ -31,7 +32,11 @@ CRON_JOBS, CRON_DUE = 2000, 1000
 POLL_SECONDS, TIMEOUT = 0.01, 120
 LATENCY_TASKS, IDLE_SECONDS = 50, 0.05
 LONG_RUNS, LONG_RUN_SECONDS = 100, 60
-HANDLERS = 'return { empty = function() end, clock = function() return require("moonkeeper").time.wall_ms() end }'
+FEW_KEYS = 100  # more than the slots, so that the keys do not limit the parallelism
+KEYS_QUOTA_BYTES = 256 << 20  # The default is too small for a long queue with keys.
+HANDLERS = """return {
+  empty = function(postpone_ms, run) if postpone_ms then run:postpone(postpone_ms) end end,
+  clock = function() return require("moonkeeper").time.wall_ms() end }"""
 
 
 def wait_for_workers(client, queue):
@@ -82,11 +87,16 @@ class TaskQueue:
             "query", "mk.jobs", "kind", {"queue": "tasks", "kind": kind}, {"read": "local"}
         )["kind"]
 
-    def submit(self, kind, count, **options):
+    def submit(self, kind, count, keys=None, **options):
+        """`keys` is an iterator over the concurrency keys of the tasks."""
+
+        def new_task():
+            key = {"concurrency_key": f"account-{next(keys)}"} if keys else {}
+            return {"queue": "tasks", "kind": kind, **key, **options}
+
         for first in range(0, count, 500):
-            task = {"queue": "tasks", "kind": kind, **options}
             for request in [
-                self.client.send("propose", "mk.jobs", "submit", task)
+                self.client.send("propose", "mk.jobs", "submit", new_task())
                 for _ in range(min(500, count - first))
             ]:
                 self.client.wait(request)
@@ -258,6 +268,58 @@ def measure_backlog(options, state="queued"):
     ]
 
 
+def measure_keys(options, title, keys, prepare=lambda queue: None):
+    """Compares tasks that have these concurrency keys with tasks that have none, in a short queue."""
+
+    def sample(queue, keys):
+        """Returns the milliseconds that the tasks take, and the CPU time to submit and run one."""
+        queue.command("pause", "empty")
+        cpu_before = queue.cpu_seconds()
+        queue.submit("empty", SHORT_QUEUE, keys)
+        queue.wait_idle()
+        submission_cpu = (queue.cpu_seconds() - cpu_before) / SHORT_QUEUE
+        seconds, run_cpu = queue.run("empty", SHORT_QUEUE)
+        return seconds * 1e3, (submission_cpu + run_cpu) * 1e6
+
+    with TaskQueue(options.binary) as keyed, TaskQueue(options.binary) as plain:
+        keyed.cluster.wait_settled().set_quota(KEYS_QUOTA_BYTES)
+        prepare(keyed)
+        keyed.wait_idle()
+        # A sample is short, so there are more of them. The first pair fills the history.
+        pairs = alternate(
+            3 * options.pairs + 1, lambda: sample(keyed, keys), lambda: sample(plain, None)
+        )[1:]
+    times = summarize([(ours[0], theirs[0]) for ours, theirs in pairs], " ms")
+    cpu = summarize([(ours[1], theirs[1]) for ours, theirs in pairs], " µs")
+    return [
+        f"{SHORT_QUEUE:,} tasks {title}, against no keys: time; CPU per task",
+        *map("; ".join, zip(times, cpu)),
+        "at most 1.3",
+    ]
+
+
+def measure_few_keys(options):
+    return measure_keys(options, f"with {FEW_KEYS} keys", itertools.cycle(range(FEW_KEYS)))
+
+
+def measure_busy_key(options):
+    def prepare(queue):
+        queue.submit("empty", 1 + LONG_QUEUE, itertools.repeat("busy"), args=3600000)
+
+    title = f"with {FEW_KEYS} keys and {LONG_QUEUE:,} behind another key"
+    return measure_keys(options, title, itertools.cycle(range(FEW_KEYS)), prepare)
+
+
+def measure_many_keys(options):
+    keys = itertools.count()
+
+    def prepare(queue):
+        queue.command("pause", "empty")
+        queue.submit("empty", LONG_QUEUE, keys)
+
+    return measure_keys(options, f"of {LONG_QUEUE:,} with a key each", keys, prepare)
+
+
 def measure_programs(options):
     def xargs_rate():
         start = time.monotonic()
@@ -352,6 +414,9 @@ CASES = {
     "latency": measure_latency,
     "backlog": measure_backlog,
     "delayed": lambda options: measure_backlog(options, "delayed"),
+    "few_keys": measure_few_keys,
+    "busy_key": measure_busy_key,
+    "many_keys": measure_many_keys,
     "programs": measure_programs,
     "cron": measure_cron,
     "entries": measure_entries,
