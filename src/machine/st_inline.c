@@ -97,8 +97,62 @@ static bool merge_next(struct merge_iterator *merge, struct value_key *key, stru
     return true;
 }
 
-void st_inline_put(struct bytes table, const struct value_key *key, struct bytes value,
-                   struct buffer *out)
+static bool is_one(const struct value_key *key)
+{
+    return key->kind == VALUE_KEY_INTEGER && key->integer == 1;
+}
+
+/* Returns true if the table is a map that no update of this key can turn into a sequence. The keys
+ * of a sequence start with 1, and the update removes at most one key before that. */
+static bool is_lasting_map(struct bytes table, const struct value_key *key)
+{
+    struct st_elements e = st_elements_of(table);
+    if (e.array || is_one(key)) {
+        return false;
+    }
+    struct value_key each_key;
+    struct bytes each_value;
+    for (int i = 0; i < 2 && st_elements_next(&e, &each_key, &each_value); i++) {
+        if (is_one(&each_key)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Updates a map that remains one. Its other elements are canonical, so they are copied as bytes. */
+static void splice_map(struct bytes map, const struct value_key *key, struct bytes value,
+                       struct buffer *out)
+{
+    struct st_elements e = st_elements_of(map);
+    uint32_t count = e.left;
+    const uint8_t *first = e.reader.at;
+    const uint8_t *cut = first; /* end of the elements with smaller keys */
+    struct value_key each_key;
+    struct bytes each_value;
+    int order = -1;
+    while (order < 0 && st_elements_next(&e, &each_key, &each_value)) {
+        order = value_key_compare(&each_key, key);
+        if (order < 0) {
+            cut = e.reader.at;
+        }
+    }
+    const uint8_t *rest = cut;
+    if (order == 0) {
+        rest = e.reader.at;
+        count--;
+    }
+    write_map(out, value.size > 0 ? count + 1 : count);
+    buffer_add_bytes(out, bytes_of(first, (size_t)(cut - first)));
+    if (value.size > 0) {
+        value_key_write(out, key);
+        write_raw(out, value);
+    }
+    buffer_add_bytes(out, bytes_of(rest, (size_t)(e.reader.end - rest)));
+}
+
+static void merge_table(struct bytes table, const struct value_key *key, struct bytes value,
+                        struct buffer *out)
 {
     const struct merge_iterator start = {
         .elements = st_elements_of(table), .key = key, .value = value};
@@ -126,5 +180,15 @@ void st_inline_put(struct bytes table, const struct value_key *key, struct bytes
             value_key_write(out, &each_key);
         }
         write_raw(out, each_value);
+    }
+}
+
+void st_inline_put(struct bytes table, const struct value_key *key, struct bytes value,
+                   struct buffer *out)
+{
+    if (is_lasting_map(table, key)) {
+        splice_map(table, key, value, out);
+    } else {
+        merge_table(table, key, value, out);
     }
 }

@@ -183,6 +183,48 @@ static void same_commands_produce_same_state(void **ctx)
     host_free(b);
 }
 
+static const char *const inline_keys[] = {"-1", "1", "2", "300", "'a'"};
+enum { INLINE_KEYS = sizeof inline_keys / sizeof *inline_keys };
+
+/* Assigns a table to st.t that has the inline_keys whose bits are set. Returns the state's hash. */
+static struct state_hash assign_subset(struct host *h, unsigned subset)
+{
+    struct buffer write = {0};
+    buffer_add_format(&write, "{path={}, key='t', value={");
+    for (unsigned i = 0; i < INLINE_KEYS; i++) {
+        if ((subset >> i & 1) != 0) {
+            buffer_add_format(&write, "[%s]='v',", inline_keys[i]);
+        }
+    }
+    buffer_add_format(&write, "}}");
+    assert_int_equal(apply(h, "tree", "write", buffer_text(&write)), ERR_OK);
+    buffer_close(&write);
+    return state_hash(h->state);
+}
+
+static void updated_inline_table_has_the_bytes_of_an_assigned_one(void **ctx)
+{
+    struct host *h = *ctx;
+    for (unsigned before = 1; before < 1u << INLINE_KEYS; before++) {
+        for (unsigned i = 0; i < INLINE_KEYS; i++) {
+            const unsigned after = before ^ 1u << i;
+            if (after == 0) {
+                continue; /* An empty table is assigned in the expanded form. */
+            }
+            const struct state_hash expected = assign_subset(h, after);
+            assign_subset(h, before);
+            char write[64];
+            snprintf(write, sizeof write, "{path={'t'}, key=%s, value=%s}", inline_keys[i],
+                     after > before ? "'v'" : "nil");
+            /* The second write replaces the element, or deletes a missing one. */
+            for (int repetition = 0; repetition < 2; repetition++) {
+                assert_int_equal(apply(h, "tree", "write", write), ERR_OK);
+                assert_true(state_hash_equal(state_hash(h->state), expected));
+            }
+        }
+    }
+}
+
 static void deleting_all_keys_leaves_no_state(void **ctx)
 {
     struct host *h = *ctx;
@@ -365,6 +407,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(random_writes_match_plain_table),
         TEST(same_commands_produce_same_state),
+        TEST(updated_inline_table_has_the_bytes_of_an_assigned_one),
         TEST(deleting_all_keys_leaves_no_state),
         TEST(keys_are_iterated_in_order),
         TEST(range_is_half_open),
