@@ -545,13 +545,22 @@ end
 
 -- ---- queued runs ---------------------------------------------------------------------------------
 
+-- The loss of an attempt can pass its concurrency key on, so the attempt must have stopped by then.
+local KEYED_PLACEMENT = { exclusive = true }
+
+-- Returns the placement of a run, or nil. A run does not store the default, which would slow down each of its
+-- transitions.
+local function placement_of(run)
+  return run.placement or run.concurrency_key and KEYED_PLACEMENT
+end
+
 -- Returns the key of a run's class. The ready runs that need the same nodes and the same kind of lease
 -- form a class. Only those of version 1 can have a `label`.
 local function class_key(run)
   if not run.placement and not run.avoid and run.has_retries == nil then
-    return run.kind .. "\n"
+    return run.kind .. (run.concurrency_key and "\nkeyed" or "\n")
   end
-  local placement = run.placement or {}
+  local placement = placement_of(run) or {}
   return table.concat({
     run.kind,
     table.concat(placement.nodes or {}, "\t"),
@@ -581,8 +590,7 @@ local function lane_key(run)
 end
 
 -- Returns true if a run has its concurrency key, which it takes if that is free. Otherwise, the run
--- joins the end of the key's lane. Each gets a new turn, so that a run that has waited for its key
--- goes behind the ready runs of other keys.
+-- joins the end of the key's lane.
 local function take_key(ctx, id, run)
   local lane = edit_group(ctx, "lanes", lane_key(run))
   local owner = lane[KEY_OWNER]
@@ -628,7 +636,7 @@ local function make_ready(ctx, id, run)
   if not edit_record(ctx, "classes", key) then
     ctx.classes[key] = copy {
       kind = run.kind,
-      placement = run.placement,
+      placement = placement_of(run),
       has_retries = run.has_retries,
       avoid = run.avoid,
       count = 0,
@@ -707,11 +715,17 @@ local function release_key(ctx, id, run)
   if lane[KEY_OWNER] ~= id then
     return
   end
-  lane[KEY_OWNER] = nil
-  local _, next_id = first_entry(lane)
-  if next_id then
-    requeue(ctx, next_id)
+  local turn, next_id = first_entry(lane, KEY_OWNER + 1)
+  lane[KEY_OWNER] = next_id
+  if not next_id then
+    return
   end
+  lane[turn] = nil
+  -- With a new turn, the run goes behind the ready runs of other keys.
+  local successor = load_run(ctx, next_id)
+  successor.is_in_lane, successor.turn = nil, next_sequence(ctx)
+  make_ready(ctx, next_id, successor)
+  ctx.runs[next_id] = successor
 end
 
 -- Ends and stores a run that is in no index.
@@ -1520,12 +1534,11 @@ local function new_run(ctx, id, args)
     slot = args.slot,
   }
   local placement = { nodes = args.nodes, labels = args.labels, exclusive = args.exclusive }
-  -- The loss of an attempt can pass its key on, so the attempt must have stopped by then.
-  if args.concurrency_key and args.exclusive == nil then
-    placement.exclusive = true
-  end
   -- An empty table takes one byte.
   if mk.size(placement) > 1 then
+    if args.concurrency_key and args.exclusive == nil then
+      placement.exclusive = KEYED_PLACEMENT.exclusive
+    end
     run.placement = copy(placement)
   end
   if args.args ~= nil or args.packed_args or args.argv then
@@ -2198,7 +2211,7 @@ local PRIVATE_FIELDS = {
 local function describe_run(queue, id, stored)
   local run = copy(stored)
   local parts = {
-    run.placement or {},
+    placement_of(run) or {},
     run.input_bytes and queue.inputs[id] or {},
     run.output_bytes and queue.outputs[id] or {},
   }

@@ -278,9 +278,11 @@ t.it("full batches of tasks with long concurrency keys stay within the limits [s
   local kind, policy = ("k"):rep(128), new_policy "plain"
   local self = connect(c, { [kind] = { policy = policy } })
   local at_ms = c:node(1):eval "return mk.time.wall_ms()" + 2000
+  local function pad(number)
+    return ("%03d"):format(number):rep(85)
+  end
   for i = 1, 400 do
-    local task =
-      { kind = kind, concurrency_key = ("%255d"):format(i % 200), key = ("%255d"):format(i) }
+    local task = { kind = kind, concurrency_key = pad(i % 200), key = pad(i) }
     task.nodes, task.at_ms = { "node " .. i }, at_ms
     self:propose("submit", task)
   end
