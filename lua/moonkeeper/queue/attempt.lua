@@ -128,6 +128,10 @@ function Attempt:end_with(verdict)
   end
   self:stop(verdict)
   core.check()
+  -- A cancellation does not interrupt a deferred function, but the code after the call must not run.
+  if core.is_in_deferred() then
+    error(core.error("canceled", "the attempt has ended"))
+  end
 end
 
 ---@param self queue.Attempt
