@@ -654,13 +654,21 @@ class Readme(Runner):
         self.assertNotIn("crash", output, "the schedule has a fault that the test does not permit")
 
     def test_the_queue_example_finishes_its_task(self):
+        app = self.file(self.read_queue_examples()[0], "images.lua")
+        self.run_text(fixture("queue_example", app=app))
+
+    def test_the_job_system_for_accounts_works_and_fits_in_15_lines(self):
+        source = self.read_queue_examples()[1]
+        self.assertLessEqual(len(source.splitlines()), 15)
+        self.run_text(fixture("accounts_example", app=self.file(source, "accounts.lua")))
+
+    def read_queue_examples(self):
         with open(
             os.path.join(
                 os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md"
             )
         ) as f:
-            app = self.file(re.search(r"(?s)```lua\n(.*?)```", f.read())[1], "images.lua")
-        self.run_text(fixture("queue_example", app=app))
+            return re.findall(r"(?s)```lua\n(.*?)```", f.read())
 
     def save_examples(self, counter):
         """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""

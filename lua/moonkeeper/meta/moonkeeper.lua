@@ -1019,6 +1019,7 @@ function Attempt:fail(reason) end
 ---@field token integer? Fencing token of the attempt.
 ---@field key string? Idempotency key.
 ---@field concurrency_key string? Concurrency key.
+---@field waits_for {reason: "concurrency_key"|"hold", id: string?, until_ms: integer?}? The task that keeps this one from starting. `list` omits this field.
 ---@field owner string? User who submitted the task, unless that was an administrator or a script.
 ---@field canceled_by string? User who canceled the run.
 ---@field [string] any Private fields.

@@ -171,13 +171,18 @@ return {
     failed_history = true, failed_history_bytes = true, tail_bytes = true, output_bytes = true } }
     },
   ["mk.Queue:submit"] = { arity = 3, options = { [3] = { run_timeout_ms = true, delay_ms = true,
-    at_ms = true, idempotency_key = true, keep = true, fence = true, argv = true, nodes = true,
-    labels = true, exclusive = true, retries = true } }, is_async = true },
-  ["mk.Queue:get"] = { arity = 1, is_async = true },
-  ["mk.Queue:find"] = { arity = 2, is_async = true },
-  ["mk.Queue:wait"] = { arity = 2, is_async = true },
+    at_ms = true, idempotency_key = true, concurrency_key = true, keep = true, fence = true,
+    argv = true, nodes = true, labels = true, exclusive = true, retries = true } }, is_async = true
+    },
+  ["mk.Queue:get"] = { arity = 1, result = { class = "mk.Run" }, is_async = true },
+  ["mk.Queue:find"] = { arity = 2, result = { class = "mk.Run" }, is_async = true },
+  ["mk.Queue:list"] = { arity = 1, options = { [1] = { kind = true, state = { "queued", "running",
+    "done", "failed", "canceled" }, after = true } }, is_async = true },
+  ["mk.Queue:wait"] = { arity = 2, result = { class = "mk.Run" }, is_async = true },
   ["mk.Queue:cancel"] = { arity = 2, options = { [2] = { fence = true } }, is_async = true },
   ["mk.Queue:retry"] = { arity = 2, options = { [2] = { fence = true } }, is_async = true },
+  ["mk.Run:postpone"] = { arity = 2, options = { [2] = { hold_kind = true } } },
+  ["mk.Run:fail"] = { arity = 1 },
   ["mk.http.request"] = { arity = 1, options = { [1] = { check = true, headers = true, body = true,
     json = true, query = true, timeout_ms = true, max_bytes = true, ca_file = true,
     cert_file = true, key_file = true, unix_socket = true, aws = true, url = true, method = true }
