@@ -4,9 +4,11 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import tempfile
+import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
@@ -27,13 +29,27 @@ def wait_for_kind(node, kind):
     )
 
 
+def read_wait_reason(task, env):
+    """Returns the first reason that `tasks wait` prints for a task that does not finish."""
+    with subprocess.Popen(
+        [BINARY, "tasks", "wait", task], stderr=subprocess.PIPE, text=True, env=environment(env)
+    ) as waiter:
+        deadline = threading.Timer(30, waiter.kill)
+        deadline.start()
+        line = waiter.stderr.readline()
+        deadline.cancel()
+        waiter.kill()
+    return line.removeprefix(f"waiting for {task}: ").strip()
+
+
 class Tasks(unittest.TestCase):
-    def start(self, kinds="", **options):
+    def start(self, kinds="", settings="", **options):
         self.cluster = Cluster(BINARY, n=1, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         self.cluster.set_apps(
             "{ script = 'bundled:tasks', config = { "
-            "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } }, "
+            + settings
+            + "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } }, "
             + kinds
             + " } } }"
         )
@@ -217,6 +233,64 @@ class Tasks(unittest.TestCase):
             )
             self.tasks("cancel", task)
             self.assertIn("canceled by", waiter.stderr.read())
+
+    def test_keys_exit_codes_and_listing_work_for_a_submitter(self):
+        app = """{ script = "bundled:tasks", config = { kinds = { sync = { retries = 5, retry_ms = 3600000,
+            argv = { "sh", "-c", "exit $TASK_ARGS" }, postpone_code = 75, fail_code = 65 } } } }"""
+        node = self.enterContext(secured_cluster(apps=app, n=1)).nodes[0]
+        wait_for_kind(node, "sync")
+        ann, bob = (users(node, "add", name, "--submit", "sync") for name in ("ann", "bob"))
+
+        def cli(*args):
+            return moonkeeper("tasks", *args, env={"MOONKEEPER_TOKEN": ann})
+
+        def submit(code):
+            return cli("submit", "sync", "--concurrency-key", "a", "--args", code).stdout.strip()
+
+        def list_ids(token, query):
+            status, body = request(node, "GET", "/queues/tasks" + query, None, token)
+            self.assertEqual(status, 200, body)
+            return [task["id"] for task in json.loads(body)["tasks"]]
+
+        failed, postponed, waiting = map(submit, ("65", "75", "0"))
+        wait_until(lambda: "postponed until" in cli("list").stdout, 20, "the postponement")
+        self.assertEqual(cli("wait", failed).returncode, 1)
+        shown = json.loads(cli("show", waiting, "-o", "json").stdout)
+        self.assertEqual(
+            (shown["concurrency_key"], shown["waits_for"]),
+            ("a", {"reason": "concurrency_key", "id": postponed}),
+        )
+        self.assertEqual(
+            read_wait_reason(waiting, {"MOONKEEPER_TOKEN": ann}),
+            f"task {postponed} has its concurrency key",
+        )
+        self.assertEqual(list_ids(ann, "?kind=sync&state=failed"), [failed])
+        self.assertEqual(list_ids(bob, ""), [])
+        cli("cancel", postponed)
+        self.assertEqual(cli("wait", waiting).returncode, 0)
+
+    def test_status_and_wait_name_the_task_that_holds_a_kind(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory(prefix="moonkeeper-"))
+        pathlib.Path(directory, "api.lua").write_text(
+            "return { call = function(_, run) run:postpone(3600e3, { hold_kind = true }) end }"
+        )
+        self.start("call = { handler = 'api.call' }", f"handlers_dir = '{directory}',")
+        env = {"MOONKEEPER_DATA_DIR": self.node.data}
+        holder = self.submit("call")
+        remedy = wait_until(
+            lambda: re.search(
+                r"end the hold with moonkeeper (.*) and then moonkeeper (.*)",
+                moonkeeper("status", env=env).stdout,
+            ),
+            20,
+            "the warning",
+        )
+        self.assertIn(f"call (queue tasks) is held by task {holder} until", remedy.string)
+        held = self.submit("call")
+        self.assertIn(f"task {holder} holds its kind until", read_wait_reason(held, env))
+        for command in remedy.groups():
+            self.assertEqual(moonkeeper(*command.split(), env=env).returncode, 0)
+        wait_until(lambda: self.show(held)["attempt"] == 1, 20, "the end of the hold")
 
     def test_task_that_kills_its_node_is_retried_only_manually(self):
         self.start(auto_restart=True)

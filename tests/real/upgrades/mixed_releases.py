@@ -524,6 +524,18 @@ class KvRules(MixedCluster, unittest.TestCase):
         machines = json.loads(self.cli("machines", "list", "-o", "json"))
         return next(x["version"] for x in machines if x["name"] == "kv")
 
+    def try_new_features(self):
+        """Uses the features that need the new versions, through n1. Returns the error of each."""
+        submission = 'assert(mk.queue("tasks"):submit("n1", nil, { concurrency_key = "k" }))'
+        return [
+            self.run_cli(*arguments).stderr
+            for arguments in (
+                ("kv", "add", "counter", "1"),
+                ("tasks", "submit", "n1", "--concurrency-key", "k"),
+                ("apps", "console", "tasks", submission),
+            )
+        ]
+
     def test_commands_of_a_user_have_the_same_effect_throughout_an_upgrade(self):
         self.token = self.cli("users", "add", "ann", "--write", "a/").strip()
         # Nodes check the permissions for a committed command only if some prefix is protected.
@@ -531,6 +543,7 @@ class KvRules(MixedCluster, unittest.TestCase):
         ops = [{"op": "set", "key": f"a/{i}", "value": 1} for i in range(50)]
         self.assertIsNone(self.propose(self.n1, "txn", {"ops": ops}))
         self.assertIsNone(self.propose(self.n1, "lease_grant", {"id": 7, "ttl_ms": 600000}))
+        self.deploy("tasks", f"kinds = {{ {KINDS} }}")
         excessive = self.find_excessive_count()
         released_version = self.kv_version()
         for host in self.pair:
@@ -538,9 +551,12 @@ class KvRules(MixedCluster, unittest.TestCase):
             self.lead(host)
             self.check_agreement(excessive)
             self.assertEqual(self.kv_version(), released_version)
+        for error in self.try_new_features():
+            self.assertRegex(error, "until all nodes are upgraded|Finish the upgrade first")
 
         self.install(self.n3, BINARY)
-        wait_until(lambda: self.kv_version() >= 5, TIMEOUT, "the upgrade of kv")
+        wait_until(lambda: self.kv_version() >= 6, TIMEOUT, "the upgrade of kv")
+        self.assertEqual(self.try_new_features(), [""] * 3)
         # The new version may be cheaper, but must accept every transaction that the old one did.
         self.assertGreaterEqual(self.find_excessive_count(), excessive)
         self.check_agreement(self.find_excessive_count())
