@@ -122,7 +122,8 @@ class Declaration:
         name, arguments = re.match(r"function ([\w.:]+)\((.*)\) end", signature).groups()
         if ":" in name:
             owner, method = name.split(":")
-            name = ("c" if owner == "Cluster" else owner[0].lower() + owner[1:]) + ":" + method
+            variables = {"Cluster": "c", "Attempt": "run"}  # as in the examples
+            name = variables.get(owner, owner[0].lower() + owner[1:]) + ":" + method
         given = [
             a + "?" * is_optional(self.params.get(a, ("", ""))[0])
             for a in arguments.split(", ")
