@@ -38,7 +38,7 @@ t.it("tasks with one concurrency key run alone and in order, and all end", funct
   local c <close> = controlled.start(3, { 50, 2000 })
   c:allow_errors "task failed"
   local client = mk.task.spawn(submit_all, c)
-  c:explore { for_ms = 12000 }
+  c:explore { for_ms = 12000, runs = 160 }
   client:join()
   c:run_until(function()
     c:run_for(500)
