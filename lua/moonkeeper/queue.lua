@@ -176,8 +176,8 @@ local function watch_nodes(self)
   end
 end
 
--- Reports a queue that has ended before its app. Its parts belong to the exclusive work, if any, that
--- has made the first call of `define`, and no later call starts them again.
+-- Reports a queue that has ended before its app. Its parts belong to the exclusive work, if any,
+-- that has made the first call of `define`, and no later call starts them again.
 ---@param self queue.Queue
 ---@param part mk.Task
 ---@param location string? Line of that call.

@@ -194,8 +194,8 @@ local function wait_for(queue, id, changed)
   )
 end
 
--- Exits if the cluster has nodes that do not know concurrency keys. A user who may not read the status
--- leaves the check to the node.
+-- Exits if the cluster has nodes that do not know concurrency keys. A user who may not read the
+-- status leaves the check to the node.
 local function check_key_support()
   local function is_supported()
     local status = cli.request "status"

@@ -118,8 +118,8 @@ local function is_interrupted(self)
   return self:is_lost() or core.outcome(self.work) == "interrupted"
 end
 
---- Stops the work at its own request, and raises the cancellation if the caller is part of it. If the
---- attempt is being stopped already, the request is probably a reaction to that, as in
+--- Stops the work at its own request, and raises the cancellation if the caller is part of it. If
+--- the attempt is being stopped already, the request is probably a reaction to that, as in
 --- `if not pcall(send) then run:fail(...) end`. It then only rules out a success.
 function Attempt:end_with(verdict)
   self.has_verdict = true
@@ -128,7 +128,8 @@ function Attempt:end_with(verdict)
   end
   self:stop(verdict)
   core.check()
-  -- A cancellation does not interrupt a deferred function, but the code after the call must not run.
+  -- A cancellation does not interrupt a deferred function, but the code after the call must
+  -- not run.
   if core.is_in_deferred() then
     error(core.error("canceled", "the attempt has ended"))
   end

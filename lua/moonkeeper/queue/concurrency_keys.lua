@@ -1,4 +1,5 @@
--- What a submission with `concurrency_key` needs of the cluster. Nodes and the command line check it.
+-- What a submission with `concurrency_key` needs of the cluster. Nodes and the command line check
+-- it.
 return {
   -- Before this version, the nodes do not reject the writes of an attempt that has lost its key.
   CLUSTER_VERSION = 8,

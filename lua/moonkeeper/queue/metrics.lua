@@ -11,7 +11,8 @@ local HELP = {
   tasks_running = "Number of running tasks in the cluster.",
   tasks_paused = "Whether the kind is paused.",
   tasks_retained_failures = "Number of failed tasks that have not been retried, purged or evicted.",
-  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause or hold.",
+  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; "
+    .. "0 during a pause or hold.",
   tasks_evicted_total = "Number of failed tasks in the cluster that a retention limit has deleted.",
 }
 

@@ -34,7 +34,7 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 ---@field is_full boolean Whether submissions are rejected.
 ---@field overdue_ms integer? The setting of the kind.
 ---@field is_late boolean? Whether runs have waited or run for longer than overdue_ms.
----@field is_overdue fun(left_ms: number): boolean True if no time is left and the kind is neither paused nor held.
+---@field is_overdue fun(left_ms: number): boolean True if no time is left, except in a pause or hold.
 
 ---@class queue.Monitor
 ---@field queue queue.Queue

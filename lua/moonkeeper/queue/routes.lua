@@ -51,7 +51,8 @@ local function reject(format, ...)
   return fail(core.error("invalid", format:format(...)))
 end
 
--- Calls handle(request, wait_ms) for a valid request. `parameters` lists those that its query may have.
+-- Calls handle(request, wait_ms) for a valid request. `parameters` lists those that its query may
+-- have.
 local function route(method, path, parameters, handle)
   http.route(method, path, function(request)
     if not request.authenticated then

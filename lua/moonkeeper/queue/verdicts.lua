@@ -40,8 +40,8 @@ function methods.fail(run, reason)
   attempt:end_with { outcome = "failed", is_final = true, error = attempt:describe_error(reason) }
 end
 
---- Gives the methods to the table that describes an attempt. The attempt is stored in the metatable,
---- so that the table can still be logged and encoded.
+--- Gives the methods to the table that describes an attempt. The attempt is stored in the
+--- metatable, so that the table can still be logged and encoded.
 ---@param run table
 ---@param attempt queue.Attempt
 function verdicts.offer(run, attempt)

@@ -102,7 +102,8 @@ t.describe("a command for many tasks", function()
   -- Returns a cluster in which one postponed task keeps 250 others from starting.
   local function start(key)
     local c = controlled.start(1)
-    -- Batches follow the IDs as text. With three digits in each, the postponed task is in the first.
+    -- Batches follow the IDs as text. With three digits in each, the postponed task is in the
+    -- first.
     repeat
       local index = t.ok(c:propose("kv", "set", { key = "filler", value = 1 })).index
     until index >= 0x100
