@@ -81,6 +81,9 @@ local function has_more(f)
     if err then
       error(err, 0)
     end
+    if data and f.process.scan then
+      f.process.scan("stdout", data)
+    end
     f.at_eof = not data
     f.buffer = data or ""
     f.position = 1
