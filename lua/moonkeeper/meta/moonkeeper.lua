@@ -1399,7 +1399,7 @@ mk.fs = {}
 function mk.fs.read(path) end
 -- Creates or replaces a file. For a relative path, also creates missing directories. `opts.mode`
 -- sets the permissions as an octal string, such as "0600". By default, an existing file keeps its
--- permissions, and a new file gets 0644 minus the umask.
+-- permissions, ACL and security label, and a new file gets 0644 minus the umask.
 ---@async
 ---@param path string
 ---@param data string

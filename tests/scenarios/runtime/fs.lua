@@ -115,8 +115,9 @@ t.describe("mk.fs", function()
     end
     t.eq(
       eval [[
-      for _, data in ipairs { "a\n", "b", "", "c", "d\n", "e", "\0\n", "f", "\x80\n" } do
-        assert(mk.fs.append("d/log", data, data == "a\n" and { mode = "0640" } or nil))
+      assert(mk.fs.append("d/log", "a\n", { mode = "0640" }))
+      for fragment, data in ("bc=d\n,e=\0\n,f=\x80\n"):gmatch "(%a+)=([^,]+)" do
+        assert(mk.fs.write("d/log", mk.fs.read "d/log" .. fragment) and mk.fs.append("d/log", data))
       end
       return { mk.fs.read "d/log", mk.fs.stat("d/log").mode, select(2, mk.fs.append("d", "x")).code }
     ]],

@@ -131,7 +131,7 @@ end)
 t.it("cut error output says so, and does not affect the standard output", function()
   local c <close> = start ""
   local stdout, ending = c:node(1)
-    :eval "local r = mk.exec.run { 'noisy' } return r.stdout, r.stderr:sub(-100)"
+    :eval "local r = mk.exec.run { 'noisy' } return r.stdout, r.stderr:sub(-120)"
   t.eq(stdout, "out")
   t.match(ending, "x\nmoonkeeper: the output exceeds 1 MiB")
 end)
