@@ -32,7 +32,8 @@ local STOP_MS = 5000
 -- timeout_ms also limits the start of a program. On a busy host, a short limit must not fail that
 -- start.
 local START_MIN_MS = 1000
-local CUT_OUTPUT = "the output exceeds 1 MiB and was cut; raise max_bytes, or let a shell redirect it to a file"
+local CUT_OUTPUT =
+  "the output exceeds 1 MiB and was cut; raise max_bytes, or let a shell redirect it to a file"
 
 -- Options -----------------------------------------------------------------------------------------
 

@@ -193,8 +193,8 @@ static bool skip_prefix(struct bytes *text, const char *prefix)
 static bool is_idempotent(struct bytes request)
 {
     static const char *const etcd_calls[] = {
-        "kv/range ",         "lease/keepalive ",     "lease/timetolive ",    "kv/lease/timetolive ",
-        "lease/leases ",     "kv/lease/leases ",     "cluster/member/list ", "maintenance/status ",
+        "kv/range ",          "lease/keepalive ", "lease/timetolive ",    "kv/lease/timetolive ",
+        "lease/leases ",      "kv/lease/leases ", "cluster/member/list ", "maintenance/status ",
         "auth/authenticate ", "watch ",
     };
     if (skip_prefix(&request, "GET ")) {

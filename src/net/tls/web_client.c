@@ -55,8 +55,10 @@ enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *o,
         e = load_authorities(context, o->ca_pem, errmsg);
     }
     if (e == ERR_OK && o->cert_pem.size > 0) {
-        const struct tls_identity identity = {
-            .chain = o->cert_pem, .key = o->key_pem, .chain_name = "cert_file", .key_name = "key_file"};
+        const struct tls_identity identity = {.chain = o->cert_pem,
+                                              .key = o->key_pem,
+                                              .chain_name = "cert_file",
+                                              .key_name = "key_file"};
         e = tls_use_identity(context, &identity, errmsg);
     }
     return e;

@@ -38,7 +38,11 @@ class TlsFiles(unittest.TestCase):
         key = Key(self.directory)
         self.certificate, self.key = key.self_signed(), pathlib.Path(key.path).read_text()
         self.encrypted_key = openssl("pkey", "-in", key.path, "-aes256", "-passout", "pass:sesame")
-        self.good = {"certificate": self.certificate, "key": self.key, "client_ca": self.certificate}
+        self.good = {
+            "certificate": self.certificate,
+            "key": self.key,
+            "client_ca": self.certificate,
+        }
         self.install(**self.good)
         files = ", ".join(f'{name} = "{self.directory}/{name}.pem"' for name in self.good)
         self.cluster = Cluster(BINARY, n=1, directory=self.directory, extra=settings(files))
