@@ -35,6 +35,7 @@ local error = error
 local type = type
 local math_type = math.type
 local format = string.format
+local only = mk.only
 
 local KEY_BYTES_MAX = 1024
 local LIST_DEFAULT = 100
@@ -74,31 +75,9 @@ local function reject(message)
   error({ code = "rejected", message = message })
 end
 
-local INTEGER_ARGUMENTS = {
-  "amount",
-  "changes",
-  "created",
-  "id",
-  "if_version",
-  "lease",
-  "limit",
-  "revision",
-  "token",
-  "ttl_ms",
-  "version",
-}
-
--- Rejects the arguments that are not in the list. Converts whole floats, such as 3600e3, where an
--- integer is expected.
-local function only(args, list)
-  mk.only(args, list)
-  for i = 1, #INTEGER_ARGUMENTS do
-    local name = INTEGER_ARGUMENTS[i]
-    local value = args[name]
-    if value and math_type(value) == "float" then
-      args[name] = math.tointeger(value) or value
-    end
-  end
+-- Converts a whole float, such as 3600e3, to an integer. Returns any other value unchanged.
+local function to_integer(value)
+  return math_type(value) == "float" and math.tointeger(value) or value
 end
 
 local function check_key(key)
@@ -117,6 +96,7 @@ local function check_version(record, args)
   if expected == nil then
     return
   end
+  expected = to_integer(expected)
   if math_type(expected) ~= "integer" or expected < 0 then
     reject("if_version must be a non-negative integer (0 for a missing key)")
   end
@@ -151,6 +131,7 @@ local function check_limit(limit, default, max)
   if limit == nil then
     return default
   end
+  limit = to_integer(limit)
   if math_type(limit) ~= "integer" or limit < 1 or limit > max then
     reject(format("limit must be an integer from 1 to %d", max))
   end
@@ -429,8 +410,8 @@ end
 -- be revoked together. Non-administrators can revoke only their own leases.
 local function lease_grant(st, args, meta)
   only(args, "ttl_ms id group proof")
-  local ttl_ms = args.ttl_ms
-  local id = args.id
+  local ttl_ms = to_integer(args.ttl_ms)
+  local id = to_integer(args.id)
   local member = member_prefix(args)
   check_ttl(ttl_ms)
   if id ~= nil then
@@ -522,8 +503,8 @@ local function lease_keep(st, args, meta)
   if args.ids ~= nil or args.ttls_ms ~= nil then
     return keep_leases(st, args, meta)
   end
-  local id = args.id
-  local ttl_ms = args.ttl_ms
+  local id = to_integer(args.id)
+  local ttl_ms = to_integer(args.ttl_ms)
   check_lease_id(id)
   if ttl_ms ~= nil then
     check_ttl(ttl_ms)
@@ -569,7 +550,7 @@ local function lease_revoke(st, args, meta)
   if prefix and args.id == nil then
     return revoke_group(st, prefix, meta)
   end
-  local id = args.id
+  local id = to_integer(args.id)
   check_lease_id(id)
   local deleted = mk.array({})
   expire_leases(st, meta, deleted)
@@ -651,6 +632,7 @@ end
 local function set_lease_limit(st, args, meta)
   only(args, "name limit")
   local reply = get_lease_limit(st, { name = args.name }, meta)
+  args.limit = to_integer(args.limit)
   if math_type(args.limit) ~= "integer" or args.limit < 0 then
     reject("limit must be a non-negative integer")
   end
@@ -693,7 +675,7 @@ end
 -- unknown lease, the reply contains only `index`.
 local function get_lease(st, args, meta)
   only(args, "id keys")
-  local id = args.id
+  local id = to_integer(args.id)
   check_lease_id(id)
   local lease = st.leases[id]
   if not lease then
@@ -767,7 +749,7 @@ end
 local function check_fence(st, fence, meta)
   only(fence, "name token")
   local name = fence.name
-  local token = fence.token
+  local token = to_integer(fence.token)
   if type(name) ~= "string" or #name == 0 or #name > NAME_BYTES_MAX then
     reject(format("fence name must be a string of 1 to %d bytes", NAME_BYTES_MAX))
   end
@@ -851,8 +833,8 @@ end
 
 -- Gives a key the lease or the deadline that a write asks for, and returns its new lifetime.
 local function change_lifetime(st, key, old, args, meta)
-  local lease = args.lease
-  local ttl_ms = args.ttl_ms
+  local lease = args.lease and to_integer(args.lease)
+  local ttl_ms = args.ttl_ms and to_integer(args.ttl_ms)
   if ttl_ms ~= nil and (lease ~= nil or args.keep_lease) then
     reject("ttl_ms cannot be combined with lease or keep_lease")
   elseif args.keep_lease then
@@ -948,8 +930,8 @@ local function add(st, args, meta, changed)
   only(args, "key amount ttl_ms fence reserve")
   select_quota(args, meta)
   local key = args.key
-  local amount = args.amount
-  local ttl_ms = args.ttl_ms
+  local amount = to_integer(args.amount)
+  local ttl_ms = to_integer(args.ttl_ms)
   check_key(key)
   if math_type(amount) ~= "integer" then
     reject("amount must be an integer")
@@ -979,7 +961,7 @@ local function is_reserve_ticket(st, args, meta)
   return not meta.user
     and args.lease ~= nil
     and args.prefix:sub(1, 5) == "lock/"
-    and st.leases[args.lease].keys == 1
+    and st.leases[to_integer(args.lease)].keys == 1
     and type(args.value) == "string"
     and #args.value <= NAME_BYTES_MAX
 end
@@ -1193,7 +1175,7 @@ end
 -- { revision = }: makes all nodes reject reads at older revisions.
 local function compact(st, args, meta)
   only(args, "revision")
-  local revision = args.revision
+  local revision = to_integer(args.revision)
   if math_type(revision) ~= "integer" then
     reject("revision must be an integer")
   end
@@ -1260,7 +1242,7 @@ local function parse_comparison(comparison)
   local field, expected
   for name, position in pairs(FIELDS) do
     if comparison[name] ~= nil then
-      if field or (position ~= VALUE and math_type(comparison[name]) ~= "integer") then
+      if field or (position ~= VALUE and math_type(to_integer(comparison[name])) ~= "integer") then
         reject(
           "a comparison takes exactly one of value or an integer version, created, changes or lease"
         )
