@@ -163,10 +163,10 @@ class Proxies(unittest.TestCase):
             os.kill(pid, signal.SIGCONT)
 
     def get(self, key):
-        return self.wait_for_live_host().moonkeeper("kv", "get", key).stdout.strip()
+        return self.wait_for_leader().moonkeeper("kv", "get", key).stdout.strip()
 
-    def wait_for_live_host(self):
-        return self.hosts.wait_settled(among=self.live_hosts)
+    def wait_for_leader(self):
+        return self.hosts.wait_leader(among=self.live_hosts)
 
     def start_recipe(self, text, port, *arguments):
         """Runs a shell script of the manual with a proxy in place of the nodes."""
@@ -184,7 +184,7 @@ class Proxies(unittest.TestCase):
         return process
 
     def stop_leader(self):
-        leader = self.wait_for_live_host()
+        leader = self.wait_for_leader()
         self.live_hosts = self.hosts.others(leader)
         self.assertEqual(leader.stop(), 0)
 

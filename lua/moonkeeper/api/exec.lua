@@ -376,8 +376,8 @@ function exec.spawn(argv, opts)
 end
 
 -- Like spawn(), and passes the logged streams to sink(data) in place of on_output. Unlike that
--- function, a sink also receives what the program prints after the task has been canceled. The app's
--- secrets are masked in that data and in the tail.
+-- function, a sink also receives what the program prints after the task has been canceled. The
+-- app's secrets are masked in that data and in the tail.
 function exec.spawn_with_sink(argv, opts, sink)
   opts = opts or {}
   check_args(argv, opts, 2)

@@ -1,5 +1,5 @@
--- Tells whether the programs of a task have printed one of the app's secrets. A task that passes such
--- output on has not chosen to disclose the secret, unlike one that returns a setting.
+-- Tells whether the programs of a task have printed one of the app's secrets. A task that passes
+-- such output on has not chosen to disclose the secret, unlike one that returns a setting.
 local core = require "moonkeeper.core"
 
 local printed_secrets = {}
@@ -43,8 +43,8 @@ end
 function printed_secrets.mask(value)
   if type(value) == "string" then
     return core.mask_secrets(value)
-  elseif type(value) ~= "table" or next(value) == nil then -- An empty table may be marked as an array.
-    return value
+  elseif type(value) ~= "table" or next(value) == nil then
+    return value -- An empty table may be marked as an array.
   end
   local masked = {}
   for key, field in pairs(value) do

@@ -372,8 +372,8 @@ local function update_tails(p, stream, data)
   end
 end
 
--- Returns the output that a chunk completes, with the app's secrets masked. The chunk is nil at EOF.
--- A secret can span chunks, between which the other stream can interfere.
+-- Returns the output that a chunk completes, with the app's secrets masked. The chunk is nil at
+-- EOF. A secret can span chunks, between which the other stream can interfere.
 local function mask(p, stream, data)
   local text = p.unmasked[stream] .. (data or "")
   local size = data and core.measure_maskable(text) or #text

@@ -205,8 +205,8 @@ local function is_one_transaction(items)
   return items[1].index == items[#items].index
 end
 
--- Notes whether the handler has raised a lost update. Unlike pcall, closing this leaves the error and
--- its traceback to the task.
+-- Notes whether the handler has raised a lost update. Unlike pcall, closing this leaves the error
+-- and its traceback to the task.
 local RaisedConflict = {}
 
 function RaisedConflict:__close(err)
@@ -214,7 +214,8 @@ function RaisedConflict:__close(err)
 end
 
 -- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for
--- a retry, SPLIT or SERIALIZE, or any other value if it has handled them. Raises the handler's error.
+-- a retry, SPLIT or SERIALIZE, or any other value if it has handled them. Raises the handler's
+-- error.
 function Consumer:call_handler(items, is_partial)
   if not items[1] then
     return nil

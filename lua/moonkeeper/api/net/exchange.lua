@@ -1,5 +1,5 @@
--- Tracks whose request a stream's next bytes may answer, so that mk.net does not pass the reply for a
--- canceled task to the next one. A task may send and receive through its children, as with
+-- Tracks whose request a stream's next bytes may answer, so that mk.net does not pass the reply for
+-- a canceled task to the next one. A task may send and receive through its children, as with
 -- mk.task.with_timeout. The *requester* is therefore the closest task in the lineage of the last
 -- sender that has not simply finished.
 local core = require "moonkeeper.core"

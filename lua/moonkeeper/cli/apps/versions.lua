@@ -290,13 +290,9 @@ function versions.note_subscriptions(name)
   local subscriptions = cli.request_machine("query", "kv", "subscriptions")
   for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
     if subscription.app == name then
-      cli.note(
-        ("%s: subscription %s keeps collecting changes for the next deployment. To discard them, run moonkeeper subscriptions delete %s"):format(
-          name,
-          subscription.name,
-          subscription.name
-        )
-      )
+      local note = "%s: subscription %s keeps collecting changes for the next deployment. "
+        .. "To discard them, run moonkeeper subscriptions delete %s"
+      cli.note(note:format(name, subscription.name, subscription.name))
     end
   end
 end

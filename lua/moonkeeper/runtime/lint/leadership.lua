@@ -1,6 +1,6 @@
 -- The warnings about tests of the leadership that lose work: a test in the main chunk, which is not
--- repeated after an election, and a test in a commit hook, in mk.kv.follow or in a loop over a watch,
--- which pass each change only once.
+-- repeated after an election, and a test in a commit hook, in mk.kv.follow or in a loop over a
+-- watch, which pass each change only once.
 local calls = require "moonkeeper.runtime.lint.calls"
 local core = require "moonkeeper.core"
 
