@@ -210,6 +210,27 @@ local function check_key_support()
   end
 end
 
+-- Returns a hint that names the other task queues, or nil if there are none or the user has
+-- selected a queue. A user without the permission `observe` sees none.
+local function suggest_queues(queue, flags)
+  if flags.queue then
+    return nil
+  end
+  local others = {}
+  local is_listed = { [queue.name] = true }
+  for _, row in ipairs(Queue.summarize { all = true } or {}) do
+    if not row.is_serial and not is_listed[row.queue] then -- The serial kinds are cron jobs.
+      is_listed[row.queue] = true
+      table.insert(others, row.queue)
+    end
+  end
+  if not others[1] then
+    return nil
+  end
+  return "To use another queue, add --queue with one of these names: "
+    .. table.concat(others, ", ")
+end
+
 local function submit(args, flags, is_command)
   local queue = open(flags)
   local task = read_task(args, flags, is_command)
@@ -224,6 +245,10 @@ local function submit(args, flags, is_command)
   end
   local created, err = queue:request("propose", "submit", task)
   if not created then
+    local hint = err.reason == "unknown_queue" and suggest_queues(queue, flags)
+    if hint then
+      cli.fail("not_found", ('no app has defined the queue "%s"'):format(queue.name), hint)
+    end
     if task.kind and err.code == "not_found" then
       fail_unknown_kind(queue, task.kind)
     end
@@ -259,27 +284,6 @@ local function to_row(task)
     work:sub(1, COMMAND_BYTES_MAX),
     { describe_error(task):match "[^\n]*", "dim" },
   }
-end
-
--- Returns a hint that names the other task queues, or nil if there are none or the user has
--- selected a queue. A user without the permission `observe` sees none.
-local function suggest_queues(queue, flags)
-  if flags.queue then
-    return nil
-  end
-  local others = {}
-  local is_listed = { [queue.name] = true }
-  for _, row in ipairs(Queue.summarize { all = true } or {}) do
-    if not row.is_serial and not is_listed[row.queue] then -- The serial kinds are cron jobs.
-      is_listed[row.queue] = true
-      table.insert(others, row.queue)
-    end
-  end
-  if not others[1] then
-    return nil
-  end
-  return "To look in another queue, add --queue with one of these names: "
-    .. table.concat(others, ", ")
 end
 
 -- Returns the task with this ID, or exits.
