@@ -1055,7 +1055,7 @@ function Attempt:fail(reason) end
 ---@field status integer HTTP status code.
 ---@field headers table<string, string> Headers, with lowercase names.
 ---@field body string Response body.
----@field retry_after_ms integer? Delay requested by the Retry-After header.
+---@field retry_after_ms integer? Delay requested by the Retry-After header, if it has whole seconds or an HTTP date.
 
 ---@class mk.http
 mk.http = {}
