@@ -362,6 +362,12 @@ static int report_argument_count(const struct parser *p, int count)
     return cli_usage_error(p->cli, "too many arguments; usage: moonkeeper %s", p->usage->synopsis);
 }
 
+/* A single "-" and a negative number are arguments. */
+static bool is_flag(const char *word)
+{
+    return word[0] == '-' && word[1] != 0 && (word[1] < '0' || word[1] > '9');
+}
+
 /* Stores the flags, moves the positional arguments to the start of argv, and adds their number to
  * *count. Returns the exit code. */
 static int parse_words(struct parser *p, int argc, char **argv, int *count)
@@ -374,7 +380,7 @@ static int parse_words(struct parser *p, int argc, char **argv, int *count)
             while (++i < argc) {
                 argv[(*count)++] = argv[i];
             }
-        } else if (argv[i][0] == '-' && argv[i][1] != 0) {
+        } else if (is_flag(argv[i])) {
             int exit_code = parse_flag(p, argc, argv, &i);
             if (exit_code != EXIT_OK) {
                 return exit_code;

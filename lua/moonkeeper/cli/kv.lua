@@ -517,8 +517,8 @@ return {
     min = 2,
     run = add,
     summary = "add an integer to a value and print the sum",
-    about = "Add AMOUNT to KEY atomically, and print the sum. A missing key counts as 0. Put -- before "
-      .. "a negative AMOUNT. Exits with status 6 if the --fence check fails.",
+    about = "Add AMOUNT to KEY atomically, and print the sum. A missing key counts as 0. AMOUNT may be "
+      .. "negative. Exits with status 6 if the --fence check fails.",
     flags = {
       FENCE_FLAG,
       {

@@ -37,7 +37,7 @@ class CounterTest(unittest.TestCase):
         put = {"key": encode("hits"), "value": encode("40")}
         wait_until(lambda: self.post("/v3/kv/put", put), TIMEOUT, "the etcd API")
         self.assertEqual(self.cli("kv add hits 5"), "45")
-        self.assertEqual(self.cli("kv add hits -- -50"), "-5")
+        self.assertEqual(self.cli("kv add hits -50"), "-5")
         add = {"machine": "kv", "command": "add", "args": {"key": "hits", "amount": 1e3}}
         self.assertEqual(self.post("/propose", add)["value"], 995)
         self.assertEqual(
