@@ -75,9 +75,13 @@ local function reject(message)
   error({ code = "rejected", message = message })
 end
 
--- Converts a whole float, such as 3600e3, to an integer. Returns any other value unchanged.
+-- Converts a whole float, such as 3600e3, to an integer. Returns any other value unchanged, including a float
+-- so large that it may have been rounded.
 local function to_integer(value)
-  return math_type(value) == "float" and math.tointeger(value) or value
+  if math_type(value) == "float" and math.abs(value) < 1 << 53 then
+    return math.tointeger(value) or value
+  end
+  return value
 end
 
 local function check_key(key)
@@ -919,7 +923,9 @@ local function read_counter(record)
   if type(value) == "string" and #value <= DECIMAL_BYTES_MAX and value:find("^%-?%d+$") then
     return tonumber(value)
   elseif math_type(value) ~= "integer" then
-    reject("cannot add to the key: its value is not an integer")
+    reject(
+      "cannot add to the key: its value is neither an integer nor decimal text of up to 18 characters"
+    )
   end
   return value
 end
