@@ -227,8 +227,7 @@ local function suggest_queues(queue, flags)
   if not others[1] then
     return nil
   end
-  return "To use another queue, add --queue with one of these names: "
-    .. table.concat(others, ", ")
+  return "To use another queue, add --queue with one of these names: " .. table.concat(others, ", ")
 end
 
 local function submit(args, flags, is_command)

@@ -77,6 +77,7 @@ local DEFAULT_DOUBLINGS_MAX <const> = 10 -- of the retry delay, if the policy ha
 local REMOVALS_MAX = 50 -- number of later removals after which a removed kind is forgotten
 local KEY_OWNER <const> = 0 -- position in a lane of the run that has the concurrency key
 local SWEEP_MS <const> = 60000 -- time after a batch in which its client may send the next one
+local HOLD_GAP_MS <const> = 60000 -- time without a hold that ends a series of holds
 local WALL_CHECK_MS = 60000 -- The wall clock can be stepped while a timer is pending.
 
 -- These keep a request within its instruction limit and a reply within its size limit.
@@ -602,12 +603,15 @@ local function take_key(ctx, id, run)
   return not owner
 end
 
--- Copies the hold that ends last to the record of its kind. `held_ms` is the start of the first hold since
--- the kind has last finished a run without being held.
+-- Copies the hold that ends last to the record of its kind. `held_ms` is the start of a series of holds,
+-- which ends when the kind finishes a run without being held, or after a gap.
 local function update_hold(ctx, run)
   local kind = kind_of(ctx, run)
   local key, id = first_entry(edit_group(ctx, "holds", run.kind))
   if key then
+    if not kind.hold and ctx.wall_ms - (kind.released_ms or 0) >= HOLD_GAP_MS then
+      kind.held_ms = nil
+    end
     kind.hold = { id = id, until_ms = 2 * TIME_MS_MAX - tonumber(key:sub(1, 13), 16) }
     kind.held_ms = kind.held_ms or ctx.wall_ms
   else
@@ -1140,7 +1144,7 @@ local function undo_attempt(ctx, id, run)
   enqueue(ctx, id, run)
 end
 
--- An outage ends when the run that has failed last is postponed, or an operator disposes of it.
+-- An outage ends when the run that has failed last gives a verdict, or an operator disposes of it.
 local function dismiss_outage(kind, id)
   if kind.failure and kind.failure.id == id then
     kind.outage = nil
@@ -1161,17 +1165,23 @@ local function queue_next_attempt(ctx, id, run, result, delay_ms)
   enqueue(ctx, id, run)
 end
 
+-- An attempt that postpones or fails its own run has neither hung nor broken down.
+local function note_verdict(ctx, id, run)
+  local kind = kind_of(ctx, run)
+  kind.busy_ms = ctx.wall_ms -- The time until overdue_ms starts again.
+  dismiss_outage(kind, id)
+end
+
 -- Applies the result { outcome = "postponed", delay_ms, hold_kind } to a run that is in no index.
 local function postpone(ctx, id, run, result)
-  local kind = kind_of(ctx, run)
-  kind.busy_ms = ctx.wall_ms -- The attempt has not hung, so the time until overdue_ms starts again.
-  dismiss_outage(kind, id)
+  note_verdict(ctx, id, run)
+  local holds_kind = result.hold_kind and result.delay_ms > 0
   -- If they kept their places, runs that are postponed again and again could starve all later ones.
-  if not result.hold_kind then
+  if not holds_kind then
     run.turn = next_sequence(ctx)
   end
   queue_next_attempt(ctx, id, run, result, math.min(result.delay_ms, TIME_MS_MAX))
-  if result.hold_kind and run.timer then
+  if holds_kind and run.timer then
     add_hold(ctx, id, run)
     ctx.runs[id] = run
   end
@@ -1209,6 +1219,7 @@ local function conclude(ctx, id, run, result)
   elseif outcome == "postponed" then
     return postpone(ctx, id, run, result)
   elseif result.is_final then
+    note_verdict(ctx, id, run)
     kind.failed_attempts = (kind.failed_attempts or 0) + 1
   else
     if outcome ~= "interrupted" then
@@ -1246,7 +1257,7 @@ local function conclude(ctx, id, run, result)
   end
 end
 
--- Replaces the loss of a run's latest attempt with its success.
+-- Replaces the loss of a run's latest attempt with its success or verdict.
 local function correct_loss(ctx, id, run, result)
   local kind = kind_of(ctx, run)
   if run.state == "queued" then
@@ -1291,6 +1302,12 @@ local function apply_result(ctx, result)
     if run.outcome ~= "ok" then
       correct_loss(ctx, id, run, result)
     end
+  elseif
+    run.lost
+    and run.state == "queued"
+    and (result.outcome == "postponed" or result.is_final)
+  then
+    correct_loss(ctx, id, run, result) -- A finished run has passed its concurrency key on.
   elseif not run.lost and run.outcome ~= "ok" and not result.lost_lease then
     -- The node repeats a result only if it has missed the reply, and with it the notice.
     notify(ctx, id, run, run.outcome)
@@ -2066,15 +2083,18 @@ local function require_run(queue, args)
   return run
 end
 
--- Calls visit(id, run) for the runs that match { kind, state, after }, until it returns true or too many have
--- been examined. Returns the value of `after` for the next page, or nil.
-local function scan_runs(queue, args, visit)
+-- Calls visit(id, run) for the runs that match { kind, state, after }, until it returns true or `budget` runs
+-- have been examined. Returns the value of `after` for the next page, or else nil and the unused budget.
+local function scan_runs(queue, args, visit, budget)
   local name = args.kind
   local state = args.state
   local from = ""
   local to
   if state ~= nil and not STATES[state] then
     raise("invalid", 'unknown state "%s"', tostring(state))
+  end
+  if args.after and type(args.after) ~= "string" then
+    raise("invalid", "after must be the value `next` of the previous page")
   end
   if name ~= nil then
     local kind = is_name(name) and queue.kinds[name]
@@ -2084,17 +2104,45 @@ local function scan_runs(queue, args, visit)
       from, to = name .. "/", name .. "0"
     end
   end
-  local count = 0
+  budget = budget or SCAN_MAX
   for id, run in range(queue.runs, args.after and args.after .. "\0" or from, to) do
-    count = count + 1
+    budget = budget - 1
     local is_match = (not name or run.kind == name) and (not state or run.state == state)
     if args.owner ~= nil and run.owner ~= args.owner then
       is_match = false
     end
-    if is_match and visit(id, run) or count == SCAN_MAX then
+    if is_match and visit(id, run) or budget == 0 then
       return id
     end
   end
+  return nil, budget
+end
+
+-- Like scan_runs(), but visits tasks in the order of their submission. Their IDs are numbers without
+-- padding, so it makes one pass for each length, in which it also finds the next greater one. `after`
+-- consists of these two lengths and an ID.
+local function scan_in_order(queue, args, visit)
+  local length, longer, after = tostring(args.after or "0 0 "):match "^(%d%d?%d?) (%d%d?%d?) (.*)"
+  if not length then
+    raise("invalid", "after must be the value `next` of the previous page")
+  end
+  length, longer = tonumber(length), tonumber(longer)
+  local function visit_length(id, run)
+    if #id > length and (longer == 0 or #id < longer) then
+      longer = #id
+    end
+    return #id == length and visit(id, run)
+  end
+  local selection = { kind = args.kind, state = args.state, owner = args.owner }
+  selection.after = after ~= "" and after or nil
+  local budget
+  repeat
+    after, budget = scan_runs(queue, selection, visit_length, budget)
+    if after then
+      return format("%d %d %s", length, longer, after)
+    end
+    length, longer, selection.after = longer, 0, nil
+  until length == 0
 end
 
 -- Returns a command that takes { id, kind } and returns the previous { state }, or takes { kind, state,
@@ -2120,7 +2168,8 @@ local function operator_command(verb, act)
       end
       return { count = 1, state = state, node = run.node }
     end
-    local after = scan_runs(ctx.q, args, function(id, run)
+    local scan = verb == "retry" and scan_in_order or scan_runs -- Tasks with one key keep their order.
+    local after = scan(ctx.q, args, function(id, run)
       if act(ctx, id, copy(run), user) ~= false then
         count = count + 1
       end

@@ -49,6 +49,7 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
 ---@field pending_success table? The ending of a function that has returned, if its task succeeds too.
+---@field own_failure table? The ending with which the function has returned or raised an error.
 ---@field has_verdict boolean? Whether the function has called run:postpone or run:fail.
 ---@field result table? The argument for the state machine.
 local Attempt = {}
@@ -125,6 +126,9 @@ function Attempt:end_with(verdict)
   self.has_verdict = true
   if core.is_canceled(self.work) or is_interrupted(self) then
     verdict = self.session:describe_interruption(self)
+  end
+  if self.ending == self.own_failure then -- A deferred function can overrule it.
+    self.ending = nil
   end
   self:stop(verdict)
   core.check()
@@ -320,6 +324,7 @@ local function run_to_ending(self, fn, ...)
     ending = { outcome = "failed", error = self:describe_error(result) }
     err = ending.error
   end
+  self.own_failure = ending
   self.ending = self.ending or ending
   return nil, err
 end

@@ -196,7 +196,7 @@ local function check_hold(status)
       os.date("!%Y-%m-%dT%H:%M:%SZ", hold.until_ms // 1000),
       hold.id
     ),
-    remedy = ("Wait, or end the hold with %s and then %s"):format(
+    remedy = ("Wait, or put the task last, which ends the hold, with %s and then %s"):format(
       format_command(status, "cancel", hold.id),
       format_command(status, "retry", hold.id)
     ),

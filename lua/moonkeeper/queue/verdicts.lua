@@ -34,7 +34,8 @@ end
 ---@param reason string|mk.Error
 function methods.fail(run, reason)
   local attempt = get_attempt(run, "fail")
-  if type(reason) ~= "string" and type(reason) ~= "table" then
+  local is_error = type(reason) == "table" and (reason.message or getmetatable(reason))
+  if type(reason) ~= "string" and not is_error then
     core.usage_error "fail(reason): reason must be a string or an error"
   end
   attempt:end_with { outcome = "failed", is_final = true, error = attempt:describe_error(reason) }

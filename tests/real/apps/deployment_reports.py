@@ -194,6 +194,7 @@ class SecondName(DeploymentTest):
         self.deploy("cron", "cron", jobs(job("a")))
         self.deploy("mail", "tasks", "prefix = 'tasks-mail'")
         hint = "add --queue with one of these names: tasks-mail\n"
+        self.assertIn(hint, self.cli("tasks submit mail", code=1).stderr)
         for _ in "without the default queue", "with it":
             self.assertIn(hint, self.cli("tasks list").stderr)
             self.assertIn(hint, self.cli("tasks show 1", code=1).stderr)

@@ -279,7 +279,7 @@ class Tasks(unittest.TestCase):
         holder = self.submit("call")
         remedy = wait_until(
             lambda: re.search(
-                r"end the hold with moonkeeper (.*) and then moonkeeper (.*)",
+                r"ends the hold, with moonkeeper (.*) and then moonkeeper (.*)",
                 moonkeeper("status", env=env).stdout,
             ),
             20,

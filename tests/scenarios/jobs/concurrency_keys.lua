@@ -41,6 +41,20 @@ it("tasks that are due at the same time keep the order of their submission", fun
   t.eq(controlled.list_starts(c), table.concat(ids, " "))
 end)
 
+it("a bulk retry keeps the order of tasks whose IDs differ in length", function()
+  local c <close> = controlled.start(1, 1)
+  c:allow_errors "task failed"
+  local ids = {}
+  repeat
+    table.insert(ids, submit(c, "plain", "x", { steps = { "fail" } }))
+  until #ids[#ids] > #ids[1]
+  tasks.wait(c, ids[#ids], "failed")
+  local reply = t.ok(tasks.command(c, "retry", { state = "failed" }))
+  t.eq({ reply.count, reply.next }, { #ids })
+  tasks.wait(c, ids[#ids], "done")
+  t.eq(controlled.list_starts(c), table.concat(ids, " "):rep(2, " "))
+end)
+
 it("a key belongs to its kind, and a new key does not wait for the backlog of others", function()
   local c <close> = controlled.start(1, 1000)
   for i = 1, 30 do

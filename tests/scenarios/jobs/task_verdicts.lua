@@ -28,7 +28,7 @@ end
 it("a verdict stands wherever in the attempt it is given", function()
   local c <close> = controlled.start(1)
   c:allow_errors "task failed"
-  for _, place in ipairs { "catch", "lock", "child", "defer" } do
+  for _, place in ipairs { "catch", "lock", "child", "defer", "defer_and_raise" } do
     local id = submit(c, "retried", { steps = { place }, inner = "fail" })
     local run = tasks.wait(c, id, "failed")
     t.eq({ run.attempt, run.error }, { 1, "card declined" }, place)
@@ -39,6 +39,38 @@ it("a verdict stands wherever in the attempt it is given", function()
     t.eq(tasks.wait(c, id, "done").attempt, 2, place)
   end
   t.eq(t.ok(c:query("kv", "get", { key = "unreachable" })).value, nil)
+end)
+
+it("a verdict that an outage has delayed replaces the loss of its attempt", function()
+  local c <close> = controlled.start(3, 1000)
+  c:allow_errors()
+  local function submit_on_n2(step)
+    local args = { steps = { step }, ms = 600000 }
+    return tasks.submit(c, { kind = "retried", args = args, nodes = { "n2" } })
+  end
+  local failed, postponed = submit_on_n2 "fail", submit_on_n2 "postpone"
+  c:run_for(500)
+  c:isolate(2)
+  c:run_for(40000)
+  c:heal()
+  c:run_for(10000)
+  t.eq({ tasks.get(c, failed).state, tasks.get(c, postponed).outcome }, { "failed", "postponed" })
+  t.eq(#c:programs "work", 2)
+end)
+
+it("tasks that end with run:fail make their kind neither overdue nor failing", function()
+  local c <close> = controlled.start(1, 2000)
+  c:allow_errors "task failed"
+  for i = 1, 8 do
+    local steps = i == 1 and { "error", "fail" } or { "fail" }
+    tasks.submit(c, { kind = "retried", concurrency_key = "x", args = { steps = steps } })
+  end
+  for _ = 1, 12 do
+    c:run_for(2000)
+    for _, problem in ipairs(controlled.list_problems(c)) do
+      t.match(problem.cause, "failed, most recently: card declined")
+    end
+  end
 end)
 
 it("postponements use no retry and are no problem", function()
@@ -95,7 +127,8 @@ it("invalid arguments raise an error, and do not end the attempt", function()
   local id = submit(c, "plain", { steps = { "misuse" } })
   local result = tasks.wait(c, id, "done").result
   local MS = "ms must be a finite number of at least 0"
-  for i, text in ipairs { "with a colon", MS, MS, MS, MS, "'hold_kind'", "reason must be" } do
+  local REASON = "reason must be a string or an error"
+  for i, text in ipairs { "with a colon", MS, MS, MS, MS, "'hold_kind'", REASON, REASON } do
     t.match(result.errors[i], text)
   end
   t.eq(result.run.id, id)
@@ -138,6 +171,23 @@ t.describe("hold_kind", function()
     t.eq(controlled.list_problems(c), {})
     t.eq(tasks.get(c, other).waits_for.id, short)
     tasks.wait(c, other, "done")
+  end)
+
+  it("without a delay holds nothing, so the task goes behind the others", function()
+    local c <close> = controlled.start(1)
+    local steps = { "postpone", "postpone", "postpone" }
+    submit(c, "single", { name = "a", steps = steps, ms = 0, hold = true })
+    tasks.wait(c, submit(c, "single", { name = "b" }), "done")
+    t.match(controlled.list_starts(c), "^a b")
+  end)
+
+  it("is no warning for two short holds that are far apart [slow]", function()
+    local c <close> = controlled.start(1)
+    local steps = { "postpone", "postpone_long", "postpone" }
+    local id = submit(c, "plain", { steps = steps, ms = 10000, hold = true })
+    c:run_for(315000)
+    t.eq(fetch_kind(c, "plain").hold.id, id)
+    t.eq(controlled.list_problems(c), {})
   end)
 
   it("is a warning if short holds keep the kind from finishing any task", function()

@@ -12,6 +12,10 @@ function STEPS.postpone(args, run)
   mk.kv.set("unreachable", true)
 end
 
+function STEPS.postpone_long(_, run)
+  run:postpone(300000)
+end
+
 function STEPS.fail(_, run)
   run:fail "card declined"
   mk.kv.set("unreachable", true)
@@ -40,6 +44,11 @@ function STEPS.defer(args, run)
   end)
 end
 
+function STEPS.defer_and_raise(args, run)
+  STEPS.defer(args, run)
+  STEPS.error()
+end
+
 function STEPS.blame_cancellation(_, run)
   if not pcall(mk.task.sleep, 3600000) then
     pcall(run.fail, run, "the request has failed")
@@ -56,6 +65,7 @@ function STEPS.misuse(_, run)
     { run.postpone, run, math.huge },
     { run.postpone, run, 1, { hold = true } },
     { run.fail, run },
+    { run.fail, run, { status = 404 } },
   } do
     errors[i] = select(2, pcall(table.unpack(call)))
   end
@@ -74,6 +84,7 @@ end
 
 mk.queue("tasks"):define {
   plain = perform,
+  single = { run = perform, concurrency = 1 },
   retried = { run = perform, retries = 2, retry_ms = 2000, concurrency = 3, overdue_ms = 8000 },
   persistent = { run = perform, retries = 1000, retry_ms = 100, retry_max_ms = 1000 },
 }
