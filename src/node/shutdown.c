@@ -33,10 +33,10 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
         return;
     }
     log_info(n->ports.log, "stopping");
-    machine_timers_record_time(n);
+    const raft_index time_index = machine_timers_record_time(n);
     n->view_stale = true;
     n->shutdown = (struct node_shutdown_state){
-        .stage = SHUTDOWN_TRANSFER, .timeout_us = timeout_us, .done = done, .ctx = ctx};
+        .stage = SHUTDOWN_TRANSFER, .time_index = time_index, .timeout_us = timeout_us, .done = done, .ctx = ctx};
     set_deadline(n, node_now(n) + timeout_us + transfer_leader_work_grace_us(n));
     node_request_round(n);
 }
@@ -68,6 +68,15 @@ static bool try_hand_over(struct node *n, raft_id target)
     return false;
 }
 
+/* Returns true if this node still leads, and has yet to store the cluster time of its shutdown. That
+ * takes one sync. The wait precedes the hooks stage, so that commit hooks can pass the entry. */
+static bool awaits_time_entry(const struct node *n)
+{
+    struct raft_status status;
+    raft_status(n->raft, &status);
+    return node_is_leader(n) && status.durable_index < n->shutdown.time_index;
+}
+
 static void advance_transfer(struct node *n)
 {
     struct node_shutdown_state *s = &n->shutdown;
@@ -76,7 +85,7 @@ static void advance_transfer(struct node *n)
     }
     /* Work that does not depend on the leadership must be stopped even if the transfer fails. */
     bool has_failed = n->scripts != NULL && node_now(n) >= s->deadline_us;
-    if (has_failed || try_hand_over(n, 0)) {
+    if (has_failed || (try_hand_over(n, 0) && !awaits_time_entry(n))) {
         s->stage = SHUTDOWN_HOOKS;
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
         if (n->scripts != NULL) {
@@ -125,15 +134,6 @@ static void advance_hooks(struct node *n)
     }
 }
 
-/* Returns true if this node leads, and has yet to store the cluster time of its shutdown. The wait
- * costs nothing, because the record of the stop follows on the same disk. */
-static bool awaits_own_log(const struct node *n)
-{
-    struct raft_status status;
-    raft_status(n->raft, &status);
-    return node_is_leader(n) && status.durable_index < raft_last_index(n->raft);
-}
-
 /* Returns true once there is nothing left to wait for. */
 static bool advance_drain(struct node *n)
 {
@@ -146,7 +146,7 @@ static bool advance_drain(struct node *n)
     if (needs_transfer && !try_hand_over(n, 0)) {
         return false;
     }
-    return !awaits_repair(n) && !awaits_own_log(n);
+    return !awaits_repair(n);
 }
 
 static void finish_shutdown(struct node *n)

@@ -19,6 +19,7 @@ struct node_shutdown_state {
     uint64_t timeout_us;       /* Time limit without the extensions for grace periods. */
     uint64_t next_transfer_us; /* Earliest transfer after a reelection during the hooks. */
     raft_id last_target;       /* Target of the latest such transfer, or 0. */
+    raft_index time_index;     /* Entry that records the cluster time of the shutdown, or 0. */
     uint64_t poll_us;          /* Time of the next progress check. */
     void (*done)(void *ctx);
     void *ctx;

@@ -270,14 +270,16 @@ static void propose_wake(struct node *n, const char *machine)
     proposals_add(n, &q);
 }
 
-void machine_timers_record_time(struct node *n)
+raft_index machine_timers_record_time(struct node *n)
 {
     struct machine_timers *t = &n->machine_timers;
-    if (t->record_us != UINT64_MAX) {
-        struct raft_pos at;
-        const enum err err = batch_propose_time(n, &at);
-        t->record_us = node_now(n) + (err == ERR_OK ? RECORD_US : RETRY_US);
+    if (t->record_us == UINT64_MAX) {
+        return 0;
     }
+    struct raft_pos at;
+    const enum err err = batch_propose_time(n, &at);
+    t->record_us = node_now(n) + (err == ERR_OK ? RECORD_US : RETRY_US);
+    return err == ERR_OK ? at.index : 0;
 }
 
 void machine_timers_tick(struct node *n, uint64_t now_us)

@@ -44,8 +44,8 @@ void machine_timers_close(struct node *n);
 /* On the leader, polls all state machines for their wake-up times if these may have changed. */
 void machine_timers_round(struct node *n);
 /* On the leader, appends the cluster time to the log if something can expire. Otherwise, a restart
- * of a majority would resume from the time of the last entry. */
-void machine_timers_record_time(struct node *n);
+ * of a majority would resume from the time of the last entry. Returns the entry's index, or 0. */
+raft_index machine_timers_record_time(struct node *n);
 void machine_timers_tick(struct node *n, uint64_t now_us);
 /* Updates the rate limit after a wake command is applied. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
