@@ -64,6 +64,7 @@ if(NOT MK_SANITIZE AND NOT CMAKE_BUILD_TYPE STREQUAL "Debug")
     list(APPEND hardening_options -U_FORTIFY_SOURCE -D_FORTIFY_SOURCE=2)
 endif()
 add_link_options(LINKER:-z,relro,-z,now)
+add_link_options(LINKER:--build-id) # A backtrace names it, and not every compiler adds it.
 include_directories(${CMAKE_SOURCE_DIR}/src)
 
 find_package(Threads REQUIRED)
