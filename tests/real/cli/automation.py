@@ -170,7 +170,9 @@ reads tasks wait ID
 streams tasks logs ID
 sets tasks purge ID
 sets tasks pause slow
-acts tasks submit slow
+acts tasks submit slow --concurrency-key k
+acts tasks submit slow --concurrency-key k
+reads tasks show ID
 streams tasks logs ID
 sets tasks resume slow
 sets tasks cancel ID

@@ -616,7 +616,7 @@ class Offline(unittest.TestCase):
         for line, expected in (
             ("sta", "start status"),
             ("--v", "--version"),
-            ("kv ", "get set delete list watch history restore export import"),
+            ("kv ", "get set add delete list watch history restore export import"),
             ("kv get ", ""),
             ("dev --no", "--nodes"),
             ("machines l", "list load"),

@@ -46,7 +46,7 @@ class OneKeySpace(unittest.TestCase):
     def test_watch_from_read_revision_after_restart(self):
         """Patroni does this. After the restart the node has only a snapshot that ends at that
         revision."""
-        self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})
+        revision = self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})["header"]["revision"]
         leader = self.cluster.wait_settled()
         at = next(i for i, node in enumerate(self.cluster.nodes) if node != leader)
         node = self.cluster.nodes[at]
@@ -65,7 +65,7 @@ class OneKeySpace(unittest.TestCase):
                 self.gateways[at].connection.close()
                 return False
 
-        revision = wait_until(read, 20, "the script")
+        wait_until(read, 20, "the script")
         watch = Watch(self, self.gateways[at], key=text(b"a"), start_revision=revision)
         put = self.post("kv/put", {"key": text(b"a"), "value": text(b"y")}, at)["header"][
             "revision"
