@@ -3,7 +3,7 @@
 #include <inttypes.h>
 #include <math.h>
 #include <stdio.h>
-#include <string.h>
+#include <stdlib.h>
 
 #include "base/json_text.h"
 
@@ -50,6 +50,21 @@ static void add_labels(struct buffer *out, const struct metrics_label *labels, u
     buffer_add_u8(out, '}');
 }
 
+/* Appends a number with enough digits to be read back exactly. The text of a bucket's bound
+ * identifies a time series, so 1e9, for example, must remain "1e+09". */
+static void add_exact(struct buffer *out, double value)
+{
+    static const int precisions[] = {9, 15, 16, 17}; /* 17 digits suffice for any double. */
+    char text[32];
+    for (size_t i = 0; i < sizeof precisions / sizeof *precisions; i++) {
+        snprintf(text, sizeof text, "%.*g", precisions[i], value);
+        if (strtod(text, NULL) == value) {
+            break;
+        }
+    }
+    buffer_add_bytes(out, bytes_of_string(text));
+}
+
 static void add_number(struct buffer *out, double value)
 {
     if (isnan(value)) {
@@ -59,7 +74,9 @@ static void add_number(struct buffer *out, double value)
     } else if (fabs(value) <= EXACT_INTEGER_MAX && (double)(int64_t)value == value) {
         buffer_add_format(out, " %.0f\n", value);
     } else {
-        buffer_add_format(out, " %.9g\n", value);
+        buffer_add_u8(out, ' ');
+        add_exact(out, value);
+        buffer_add_u8(out, '\n');
     }
 }
 
@@ -88,29 +105,13 @@ static void add_bucket(struct metrics *m, const struct metrics_label *labels, ui
     buffer_add_format(&m->out, " %" PRIu64 "\n", cumulative);
 }
 
-/* Returns the number of digits with which no two bounds look equal. */
-static int choose_precision(const struct metrics_buckets *b)
-{
-    enum { USUAL_DIGITS = 9, EXACT_DIGITS = 17 };
-    char previous[32] = "", text[32] = "";
-    for (uint32_t i = 0; i < b->bounds_count; i++) {
-        snprintf(text, sizeof text, "%.*g", USUAL_DIGITS, b->bounds[i]);
-        if (strcmp(text, previous) == 0) {
-            return EXACT_DIGITS;
-        }
-        memcpy(previous, text, sizeof text);
-    }
-    return USUAL_DIGITS;
-}
-
 void metrics_buckets(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                      const struct metrics_buckets *b)
 {
     uint64_t cumulative = 0;
-    int precision = choose_precision(b);
     for (uint32_t i = 0; i < b->bounds_count; i++) {
         struct buffer le = {0};
-        buffer_add_format(&le, "%.*g", precision, b->bounds[i]);
+        add_exact(&le, b->bounds[i]);
         cumulative += b->counts[i];
         add_bucket(m, labels, labels_count, buffer_text(&le), cumulative);
         buffer_close(&le);

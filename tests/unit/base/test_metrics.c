@@ -49,6 +49,9 @@ static void numbers_keep_full_precision(void **state)
         {-3, "x -3\n"},
         {1e300, "x 1e+300\n"},
         {0.1, "x 0.1\n"},
+        {1799171096.5, "x 1799171096.5\n"},
+        {0.30000000000000004, "x 0.30000000000000004\n"},
+        {0x1p63, "x 9.223372036854776e+18\n"},
         {(double)INFINITY, "x +Inf\n"},
         {(double)-INFINITY, "x -Inf\n"},
         {(double)NAN, "x NaN\n"},
@@ -59,6 +62,19 @@ static void numbers_keep_full_precision(void **state)
         metrics_sample(&m, NULL, 0, cases[i].value);
         assert_string_equal(buffer_text(&m.out), cases[i].text);
     }
+    buffer_close(&m.out);
+}
+
+static void bucket_bounds_keep_full_precision(void **state)
+{
+    (void)state;
+    struct metrics m = {.prefix = "", .family = "x"};
+    metrics_buckets(&m, NULL, 0,
+                    &(struct metrics_buckets){.bounds = (double[]){1e9, 1 << 30},
+                                              .counts = (uint64_t[]){0, 0, 0},
+                                              .bounds_count = 2});
+    assert_non_null(
+        strstr(buffer_text(&m.out), "x_bucket{le=\"1e+09\"} 0\nx_bucket{le=\"1073741824\"} 0\n"));
     buffer_close(&m.out);
 }
 
@@ -106,6 +122,7 @@ int main(void)
         cmocka_unit_test(family_metadata_precedes_samples),
         cmocka_unit_test(label_values_are_escaped),
         cmocka_unit_test(numbers_keep_full_precision),
+        cmocka_unit_test(bucket_bounds_keep_full_precision),
         cmocka_unit_test(bucket_bounds_are_inclusive),
         cmocka_unit_test(buckets_are_cumulative_and_end_with_the_count),
     };
