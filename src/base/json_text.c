@@ -170,6 +170,13 @@ void json_add_text(struct buffer *out, struct bytes text)
     buffer_add_u8(out, '"');
 }
 
+/* Returns true if U+FFFE or U+FFFF starts at offset. */
+static bool is_noncharacter(struct bytes text, size_t offset)
+{
+    const uint8_t *at = text.data + offset;
+    return at[0] == 0xef && offset + 2 < text.size && at[1] == 0xbf && at[2] >= 0xbe;
+}
+
 static size_t printable_prefix_size(struct bytes text, enum text_layout layout)
 {
     size_t at = 0;
@@ -178,7 +185,8 @@ static size_t printable_prefix_size(struct bytes text, enum text_layout layout)
         bool is_layout = layout == TEXT_MULTILINE && (c == '\n' || c == '\t');
         size_t size =
             c < 0x80 ? 1 : text_utf8_sequence_size(bytes_of(text.data + at, text.size - at));
-        if (size == 0 || (c < ' ' && !is_layout) || c == 0x7f || is_c1_control(text, at)) {
+        if (size == 0 || (c < ' ' && !is_layout) || c == 0x7f || is_c1_control(text, at) ||
+            is_noncharacter(text, at)) {
             break;
         }
         at += size;

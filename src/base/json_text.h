@@ -24,7 +24,7 @@ enum text_layout {
 };
 
 /* Returns true if text is UTF-8 without C0 or C1 control characters, so that it cannot send
- * commands to a terminal. */
+ * commands to a terminal, and without U+FFFE and U+FFFF, which XML and YAML forbid. */
 bool text_is_printable(struct bytes text, enum text_layout layout);
 /* Appends text, replacing each byte that is not printable with \xNN. */
 void text_add_printable(struct buffer *out, struct bytes text, enum text_layout layout);

@@ -54,23 +54,6 @@ void report_message(const struct scenario_result *failure, struct buffer *out)
     buffer_add_bytes(out, buffer_bytes(&failure->message));
 }
 
-/* Appends text, replacing control characters and invalid UTF-8 with '?' for YAML and XML. */
-static void add_sanitized(struct buffer *out, struct bytes text)
-{
-    while (text.size > 0) {
-        size_t size = text_utf8_sequence_size(text);
-        const uint8_t first = text.data[0];
-        const bool is_control = first < ' ' && first != '\n' && first != '\t';
-        if (size > 0 && !is_control) {
-            buffer_add(out, text.data, size);
-        } else {
-            buffer_add_u8(out, '?');
-            size = 1;
-        }
-        text = bytes_of(text.data + size, text.size - size);
-    }
-}
-
 /* Returns true for traceback lines that refer to user files. */
 static bool is_user_frame(struct bytes line)
 {
@@ -178,7 +161,7 @@ static void add_indented_line(void *ctx, struct bytes line)
 {
     const struct indented *i = ctx;
     buffer_add_format(i->out, "%*s", line.size > 0 ? i->indent : 0, "");
-    buffer_add_bytes(i->out, line);
+    text_add_printable(i->out, line, TEXT_MULTILINE);
     buffer_add_u8(i->out, '\n');
 }
 
@@ -186,6 +169,14 @@ static void add_indented(struct buffer *out, int indent, struct bytes text)
 {
     struct indented i = {.out = out, .indent = indent};
     each_line(text, add_indented_line, &i);
+}
+
+/* Appends a line that names a file or a test. */
+static void add_name_line(struct buffer *out, const char *prefix, const char *name)
+{
+    buffer_add_bytes(out, bytes_of_string(prefix));
+    text_add_printable(out, bytes_of_string(name), TEXT_ONE_LINE);
+    buffer_add_u8(out, '\n');
 }
 
 /* Appends a titled block, unless the text is empty. */
@@ -220,7 +211,6 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
     buffer_clear(&text);
     report_trace(failure, &text);
     add_block(out, "called from", &text);
-    buffer_close(&text);
     add_block(out, "faults (seconds, fault)", &failure->faults);
     add_block(out, "script actions around the faults and before the failure", &failure->actions);
     add_block(out, "test output", &failure->log);
@@ -234,15 +224,18 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
         add_seed_line(c, failure, style, out);
     }
     buffer_add_format(out, "%*sto reproduce: ", INDENT, "");
-    report_rerun(c, failure, style, out);
+    buffer_clear(&text);
+    report_rerun(c, failure, style, &text);
+    text_add_printable(out, buffer_bytes(&text), TEXT_ONE_LINE);
     buffer_add_format(out, "\n\n");
+    buffer_close(&text);
 }
 
 static void add_failed_case(const struct suite_case *c, const struct report_style *style,
                             struct buffer *out)
 {
-    buffer_add_format(out, "  %sFAIL%s  %s\n", color_code(style, RED), color_code(style, PLAIN),
-                      suite_case_definition(c)->name);
+    buffer_add_format(out, "  %sFAIL%s", color_code(style, RED), color_code(style, PLAIN));
+    add_name_line(out, "  ", suite_case_definition(c)->name);
     for (uint32_t i = 0; i < c->failures_count; i++) {
         if (c->failures_count > 1) {
             buffer_add_format(out, "%*sfailure %u of %u\n", INDENT, "", i + 1, c->failures_count);
@@ -254,13 +247,15 @@ static void add_failed_case(const struct suite_case *c, const struct report_styl
 static void add_passed_or_skipped_case(const struct suite_case *c, const struct report_style *style,
                                        struct buffer *out)
 {
-    const char *name = suite_case_definition(c)->name;
+    struct buffer name = {0};
+    text_add_printable(&name, bytes_of_string(suite_case_definition(c)->name), TEXT_ONE_LINE);
     bool skipped = c->skipped > 0;
     buffer_add_format(out, "  %s%s%s  %-*s  %s", color_code(style, skipped ? YELLOW : GREEN),
-                      skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, name,
+                      skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, buffer_text(&name),
                       color_code(style, DIM));
+    buffer_close(&name);
     if (skipped) {
-        buffer_add_bytes(out, buffer_bytes(&c->skip_reason));
+        text_add_printable(out, buffer_bytes(&c->skip_reason), TEXT_ONE_LINE);
     } else {
         add_timing(c, style->real, out);
     }
@@ -278,7 +273,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
 {
     const bool is_first_in_file = c == s->cases || c[-1].file != c->file;
     if (is_first_in_file) {
-        buffer_add_format(out, "%s\n", c->file->path);
+        add_name_line(out, "", c->file->path);
     }
     if (c->failed > 0) {
         add_failed_case(c, style, out);
@@ -322,7 +317,7 @@ static void add_failure_list(const struct suite *s, struct buffer *out)
     for (uint32_t i = 0; i < s->cases_count; i++) {
         const struct suite_case *c = &s->cases[i];
         if (c->failed > 0) {
-            buffer_add_format(out, "  %s\n", suite_case_definition(c)->name);
+            add_name_line(out, "  ", suite_case_definition(c)->name);
         }
         for (uint32_t failure = 0; failure < c->failures_count; failure++) {
             struct buffer message = {0};
@@ -374,7 +369,7 @@ static void add_yaml_line(void *ctx, struct bytes line)
 static void add_yaml_take(struct buffer *out, const char *key, struct buffer *text)
 {
     struct buffer plain = {0};
-    add_sanitized(&plain, buffer_bytes(text));
+    text_add_printable(&plain, buffer_bytes(text), TEXT_MULTILINE);
     const char *start = buffer_text(&plain);
     start += strspn(start, " \t\n");
     if (*start != 0) {
@@ -388,12 +383,15 @@ static void add_yaml_take(struct buffer *out, const char *key, struct buffer *te
 /* Appends text to a result line, escaping characters that TAP would parse as a directive. */
 static void add_tap_text(struct buffer *out, struct bytes text)
 {
-    for (size_t i = 0; i < text.size; i++) {
-        if (text.data[i] == '#' || text.data[i] == '\\') {
+    struct buffer plain = {0};
+    text_add_printable(&plain, text, TEXT_MULTILINE);
+    for (size_t i = 0; i < plain.size; i++) {
+        if (plain.data[i] == '#' || plain.data[i] == '\\') {
             buffer_add_u8(out, '\\');
         }
-        buffer_add_u8(out, text.data[i] == '\n' ? ' ' : text.data[i]);
+        buffer_add_u8(out, plain.data[i] == '\n' ? ' ' : plain.data[i]);
     }
+    buffer_close(&plain);
 }
 
 /* Ends the result line, and appends the YAML document that describes the failures. */
@@ -452,7 +450,7 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
 static void add_xml(struct buffer *out, struct bytes text)
 {
     struct buffer plain = {0};
-    add_sanitized(&plain, text);
+    text_add_printable(&plain, text, TEXT_MULTILINE);
     for (size_t i = 0; i < plain.size; i++) {
         uint8_t c = plain.data[i];
         switch (c) {

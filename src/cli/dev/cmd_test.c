@@ -6,6 +6,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/json_text.h"
 #include "base/alloc.h"
 #include "cli/cli.h"
 #include "os/loop.h"
@@ -178,25 +179,34 @@ static void flush_text(struct buffer *text)
     buffer_clear(text);
 }
 
+/* Returns true if a log should get another progress line. */
+static bool is_progress_due(struct test *t)
+{
+    struct clock_port clock = loop_clock();
+    uint64_t now_us = clock_now_us(&clock);
+    if (t->progress_due_us != 0 && now_us < t->progress_due_us) {
+        return false;
+    }
+    /* The first call only starts the interval, so that a short search prints nothing. */
+    const bool is_first = t->progress_due_us == 0;
+    t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
+    return !is_first;
+}
+
 /* Overwrites the previous progress line on a terminal. A log gets an occasional line instead. */
 static void on_progress(void *ctx, const struct suite_case *c, const char *text)
 {
     struct test *t = ctx;
+    struct buffer name = {0};
+    text_add_printable(&name, bytes_of_string(suite_case_definition(c)->name), TEXT_ONE_LINE);
     if (isatty(STDERR_FILENO)) {
         /* A line that wrapped could not be overwritten, so the name is abbreviated. */
-        fprintf(stderr, ERASE_LINE "  exploring %.24s: %s", suite_case_definition(c)->name, text);
+        fprintf(stderr, ERASE_LINE "  exploring %.24s: %s", buffer_text(&name), text);
         t->shows_progress = true;
-        return;
+    } else if (is_progress_due(t)) {
+        fprintf(stderr, "  exploring %s: %s\n", buffer_text(&name), text);
     }
-    struct clock_port clock = loop_clock();
-    uint64_t now_us = clock_now_us(&clock);
-    if (t->progress_due_us == 0) {
-        /* The first call only starts the interval, so that a short search prints nothing. */
-        t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
-    } else if (now_us >= t->progress_due_us) {
-        fprintf(stderr, "  exploring %s: %s\n", suite_case_definition(c)->name, text);
-        t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
-    }
+    buffer_close(&name);
 }
 
 static void on_case_done(void *ctx, const struct suite *s, const struct suite_case *c)
@@ -233,8 +243,13 @@ static int list_cases(struct cli *cli, const struct suite *s)
             continue;
         }
         const struct scenario_case *c = suite_case_definition(&s->cases[i]);
-        printf("%s:%u: %s (%s%s%s)\n", file->path, c->line, c->name, c->sim ? "sim" : "",
+        struct buffer line = {0};
+        text_add_printable(&line, bytes_of_string(file->path), TEXT_ONE_LINE);
+        buffer_add_format(&line, ":%u: ", c->line);
+        text_add_printable(&line, bytes_of_string(c->name), TEXT_ONE_LINE);
+        printf("%s (%s%s%s)\n", buffer_text(&line), c->sim ? "sim" : "",
                c->sim && c->real ? ", " : "", c->real ? "real" : "");
+        buffer_close(&line);
     }
     return exit_code;
 }

@@ -87,7 +87,7 @@ static void tap_is_version_13_with_yaml_block_for_each_failure(void **state)
         "  rerun: |\n"
         "    moonkeeper test tests/a.lua --filter 'it'\\''s < \"all\" & more # 1' --seed 7\n"
         "  log: |\n"
-        "    here: ? \xc3\xa9 ?\n"
+        "    here: \\x01 \xc3\xa9 \\xff\n"
         "  timeline: |\n"
         "    9.900000  n1 started\n"
         "     10.200000  n1 leads\n"
@@ -122,7 +122,7 @@ static void junit_counts_and_escapes(void **state)
         "to reproduce: moonkeeper test tests/a.lua --filter 'it'\\''s &lt; &quot;all&quot; &amp; "
         "more # 1' --seed 7\n"
         "\n"
-        "here: ? \xc3\xa9 ?\n"
+        "here: \\x01 \xc3\xa9 \\xff\n"
         "  9.900000  n1 started\n"
         " 10.200000  n1 leads\n"
         "</failure>\n"
@@ -160,7 +160,7 @@ static void text_report_shows_failure_and_rerun_command(void **state)
                         "          tests/a.lua:9: in function <tests/a.lua:9>\n"
                         "\n"
                         "        test output\n"
-                        "          here: \x01 \xc3\xa9 \xff\n"
+                        "          here: \\x01 \xc3\xa9 \\xff\n"
                         "\n"
                         "        recent events (seconds, node, event)\n"
                         "            9.900000  n1 started\n"
@@ -179,6 +179,32 @@ static void text_report_shows_failure_and_rerun_command(void **state)
                         "        as it was\n"
                         "\n"
                         "1 passed, 1 failed, 1 skipped; 23 runs, 3.0 s simulated in 1.5 s\n");
+    buffer_close(&out);
+    fixture_close(&f);
+}
+
+static void no_format_has_control_characters(void **state)
+{
+    (void)state;
+    static char text[] = "a\033b\rc\302\233d\357\277\277e\357\277\276f\177g\377";
+    struct fixture f;
+    fixture_init(&f);
+    f.file.path = text;
+    struct buffer *const fields[] = {&f.failure.where,    &f.failure.message,    &f.failure.trace,
+                                     &f.failure.log,      &f.failure.timeline,   &f.failure.faults,
+                                     &f.failure.actions,  &f.runs[2].skip_reason};
+    for (size_t i = 0; i < sizeof fields / sizeof *fields; i++) {
+        set(fields[i], text);
+    }
+    struct buffer out = {0};
+    for (int i = 0; i < 3; i++) {
+        f.cases[i].name = text;
+        report_case(&f.suite, &f.runs[i], &style, &out);
+        report_tap_case(&f.suite, &f.runs[i], &style, &out);
+    }
+    report_summary(&f.suite, &style, &out);
+    report_junit(&f.suite, &style, &out);
+    assert_null(strpbrk(buffer_text(&out), "\033\r\233\357\177\377"));
     buffer_close(&out);
     fixture_close(&f);
 }
@@ -203,6 +229,7 @@ int main(void)
         cmocka_unit_test(tap_is_version_13_with_yaml_block_for_each_failure),
         cmocka_unit_test(junit_counts_and_escapes),
         cmocka_unit_test(text_report_shows_failure_and_rerun_command),
+        cmocka_unit_test(no_format_has_control_characters),
         cmocka_unit_test(real_mode_rerun_command_has_no_seed),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
