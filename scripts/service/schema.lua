@@ -14,7 +14,7 @@ local schema = {}
 
 schema.ADDRESS_FIELDS = {
   address = { type = "string", required = true, check = address.find_error },
-  interface = { type = "string", required = true, min = 1, max = 15, format = "name" },
+  interface = { type = "string", required = true, min = 1, max = 127, format = "name" },
 }
 
 --- Returns the schema of a group with the settings that both scripts have, in addition to `own`.

@@ -7,7 +7,7 @@
 
 struct announcement {
     const char *address;   /* numeric IPv4 or IPv6 address, which the interface must have */
-    const char *interface; /* such as "eth0" */
+    const char *interface; /* primary or alternative name, such as "eth0" */
 };
 
 /* Sends one gratuitous ARP request (RFC 5227 §2.3) or unsolicited neighbor advertisement (RFC 4861
