@@ -9,6 +9,7 @@
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/queue.h>
+#include <unistd.h>
 
 #include <event2/event.h>
 
@@ -33,6 +34,10 @@ enum {
     /* OpenSSL processes handshake messages for as long as they arrive, all in one call. */
     READ_BYTES_MAX = 256 << 10,
     KEEPALIVE_S = 60,
+    /* If an address has not answered in this time, the next one is tried as well (RFC 8305 §5). */
+    ATTEMPT_DELAY_US = 250000,
+    /* While this many attempts are pending, no socket starts a second one. */
+    ATTEMPTS_MAX = 256,
 };
 
 /* The script thread uses the stream only while it is open. In the other states, the stream belongs
@@ -69,6 +74,8 @@ struct app_socket {
     struct resolver *resolver;
     struct watched_call lookup;
     struct address_list candidates;
+    struct event *attempts[ADDRESS_LIST_MAX]; /* By candidate. Each owns a connecting descriptor. */
+    struct loop_timer *attempt_timer;         /* Starts the next attempt. May be NULL. */
     struct event *event;
     struct tls *own_tls; /* NULL unless the socket has custom TLS options. */
     LIST_ENTRY(app_socket) lookup_link;
@@ -90,6 +97,7 @@ struct script_sockets {
     /* Used only by the socket thread. */
     LIST_HEAD(, app_socket) lookups;
     uint32_t lookups_count;
+    uint32_t attempts_count;
     struct tls *system_tls; /* Kept because loading the system's authorities is slow. */
 };
 
@@ -140,8 +148,30 @@ static enum err describe_error(const struct app_socket *s, const char *operation
 
 /* ---- on the socket thread -------------------------------------------------------------------- */
 
+/* Returns the descriptor of a pending attempt, and removes that attempt. */
+static int take_attempt(struct app_socket *s, uint32_t candidate)
+{
+    const int fd = event_get_fd(s->attempts[candidate]);
+    event_free(s->attempts[candidate]);
+    s->attempts[candidate] = NULL;
+    s->all->attempts_count--;
+    return fd;
+}
+
+static void close_attempts(struct app_socket *s)
+{
+    for (uint32_t i = 0; i < s->candidates.tried; i++) {
+        if (s->attempts[i] != NULL) {
+            close(take_attempt(s, i));
+        }
+    }
+    loop_timer_free(s->attempt_timer);
+    s->attempt_timer = NULL;
+}
+
 static void close_stream(struct app_socket *s)
 {
+    close_attempts(s);
     if (s->event != NULL) {
         event_free(s->event);
         s->event = NULL;
@@ -252,51 +282,113 @@ static void begin_handshake(struct app_socket *s)
 
 static void on_event(evutil_socket_t fd, short what, void *ctx);
 
-/* Waits until the stream has connected. If it has no descriptor, fails the call with errnum. */
-static void await_connection(struct app_socket *s, int errnum)
+static void fail_connection(struct app_socket *s, int errnum)
 {
-    if (s->stream.fd < 0) {
-        struct errmsg errmsg;
-        finish_call(s, describe_error(s, "connect to", errnum, &errmsg), errmsg.text);
-        return;
-    }
+    struct errmsg errmsg;
+    finish_call(s, describe_error(s, "connect to", errnum, &errmsg), errmsg.text);
+}
+
+/* Makes a connected descriptor the socket's stream, and completes the call. */
+static void open_stream_take(struct app_socket *s, int fd)
+{
+    close_attempts(s);
+    s->stream.fd = fd;
     /* The event is edge-triggered and permanent, so that the script thread can wait for a socket
      * without first waking this thread to register it. */
-    s->event = event_new(loop_base(s->all->loop), s->stream.fd,
-                         EV_READ | EV_WRITE | EV_ET | EV_PERSIST, on_event, s);
+    s->event = event_new(loop_base(s->all->loop), fd, EV_READ | EV_WRITE | EV_ET | EV_PERSIST,
+                         on_event, s);
     ASSERT(s->event != NULL);
     if (event_add(s->event, NULL) != 0) {
         finish_call(s, ERR_BUSY, "cannot monitor another socket");
-    }
-}
-
-/* Tries the remaining addresses. errnum is the error of the previous attempt, if there was one. */
-static void connect_next(struct app_socket *s, int errnum)
-{
-    close_stream(s);
-    while (s->stream.fd < 0 && address_list_remaining(&s->candidates) > 0) {
-        const struct socket_address *to = &s->candidates.at[s->candidates.tried++];
-        s->stream.fd = s->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
-        errnum = errno;
-    }
-    await_connection(s, errnum);
-}
-
-static void on_connect_result(struct app_socket *s)
-{
-    int errnum = socket_connect_result(s->stream.fd);
-    if (errnum != 0) {
-        connect_next(s, errnum);
         return;
     }
     if (!s->is_datagram) {
-        socket_set_keepalive(s->stream.fd, KEEPALIVE_S);
-        socket_set_notsent_lowat(s->stream.fd, SOCKET_CLIENT_UNSENT_BYTES);
+        socket_set_keepalive(fd, KEEPALIVE_S);
+        socket_set_notsent_lowat(fd, SOCKET_CLIENT_UNSENT_BYTES);
         /* If the node is killed, its leases are released at once. The kernel must not keep
          * retransmitting its data after that. */
-        socket_set_reset_on_close(s->stream.fd, true);
+        socket_set_reset_on_close(fd, true);
     }
     finish_call(s, ERR_OK, NULL);
+}
+
+static void connect_next(struct app_socket *s, int errnum);
+
+static void on_attempt_result(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)what;
+    struct app_socket *s = ctx;
+    uint32_t candidate = 0;
+    while (s->attempts[candidate] == NULL || event_get_fd(s->attempts[candidate]) != fd) {
+        candidate++;
+    }
+    take_attempt(s, candidate);
+    const int errnum = socket_connect_result(fd);
+    if (errnum == 0) {
+        open_stream_take(s, fd);
+    } else {
+        close(fd);
+        connect_next(s, errnum);
+    }
+}
+
+/* Begins to connect to the next candidate. Returns 0 or an error number. */
+static int start_attempt(struct app_socket *s)
+{
+    const uint32_t candidate = s->candidates.tried++;
+    const struct socket_address *to = &s->candidates.at[candidate];
+    const int fd = s->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
+    if (fd < 0) {
+        return errno;
+    }
+    s->attempts[candidate] = event_new(loop_base(s->all->loop), fd, EV_WRITE, on_attempt_result, s);
+    ASSERT(s->attempts[candidate] != NULL);
+    s->all->attempts_count++;
+    if (event_add(s->attempts[candidate], NULL) != 0) {
+        close(take_attempt(s, candidate));
+        return ENFILE;
+    }
+    return 0;
+}
+
+static bool has_attempt(const struct app_socket *s)
+{
+    for (uint32_t i = 0; i < s->candidates.tried; i++) {
+        if (s->attempts[i] != NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void on_attempt_delay(void *ctx)
+{
+    struct app_socket *s = ctx;
+    if (s->all->attempts_count < ATTEMPTS_MAX) {
+        connect_next(s, 0);
+    } else {
+        loop_timer_set(s->attempt_timer, ATTEMPT_DELAY_US);
+    }
+}
+
+/* Starts another attempt. Earlier ones continue, and the first to succeed is used. The call fails
+ * when all candidates have. errnum is the error of an attempt that has just failed, or 0. */
+static void connect_next(struct app_socket *s, int errnum)
+{
+    while (address_list_remaining(&s->candidates) > 0) {
+        errnum = start_attempt(s);
+        if (errnum == 0) {
+            break;
+        }
+    }
+    if (!has_attempt(s)) {
+        fail_connection(s, errnum);
+    } else if (address_list_remaining(&s->candidates) > 0) {
+        if (s->attempt_timer == NULL) {
+            s->attempt_timer = loop_timer_new(s->all->loop, on_attempt_delay, s);
+        }
+        loop_timer_set(s->attempt_timer, ATTEMPT_DELAY_US);
+    }
 }
 
 /* Wakes the waiter, or else keeps the event for the next one. The caller holds the lock. */
@@ -322,9 +414,7 @@ static void on_event(evutil_socket_t fd, short what, void *ctx)
         mark_ready(s, SOCKET_SEND);
     }
     pthread_mutex_unlock(&s->all->lock);
-    if (state == STATE_CONNECTING) {
-        on_connect_result(s);
-    } else if (state == STATE_HANDSHAKE) {
+    if (state == STATE_HANDSHAKE) {
         continue_handshake(s);
     }
 }
@@ -367,8 +457,10 @@ static void on_path_connected(void *ctx, int fd_take, int errnum)
     s->stream.fd = fd_take;
     if (is_abandoned(s)) {
         free_socket(s);
+    } else if (fd_take < 0) {
+        fail_connection(s, errnum);
     } else {
-        await_connection(s, errnum);
+        open_stream_take(s, fd_take);
     }
 }
 
