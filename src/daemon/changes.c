@@ -22,6 +22,7 @@ enum {
     PREFIX_BYTES_MAX = 1024, /* maximum key length */
 };
 
+#define CONTENT_TYPE "text/event-stream"
 #define NO_START UINT64_MAX /* the client did not request a start index */
 
 struct stream {
@@ -215,15 +216,50 @@ static void begin_stream(struct stream *s)
 {
     s->begun = true;
     http_set_header(s->call, "Cache-Control", "no-store");
-    http_stream(s->call, 200, "text/event-stream", on_disconnect, s);
+    http_stream(s->call, 200, CONTENT_TYPE, on_disconnect, s);
     http_stream_on_drain(s->call, on_sent);
 }
 
-/* Sends an error as the response of a stream that has not begun, and frees the stream. */
+static void add_error(struct buffer *out, const struct node_reply *reply)
+{
+    struct buffer error = {0};
+    write_map(&error, 2);
+    write_text_field(&error, "code", err_name(reply->err));
+    write_text_field(&error, "message",
+                     reply->message != NULL ? reply->message : err_message(reply->err));
+    buffer_add_format(out, "event: error\n");
+    add_data(out, buffer_bytes(&error));
+    buffer_close(&error);
+}
+
+/* Sends an error as the response of a stream that has not begun. An EventSource reconnects after
+ * the end of a stream, but gives up after any status other than 200. It therefore gets an error of
+ * the server as a stream with one event. */
+static void send_rejection(struct http_call *call, const struct node_reply *reply)
+{
+    const char *accept = http_header(call, "Accept");
+    const char *id = http_header(call, "Last-Event-ID");
+    const bool is_event_source =
+        id != NULL || (accept != NULL && strcasestr(accept, CONTENT_TYPE) != NULL);
+    if (!is_event_source || daemon_http_status_for(reply->err) < 500) {
+        daemon_http_reply(call, reply);
+        return;
+    }
+    struct buffer event = {0};
+    if (id != NULL) { /* An event without an ID may make the client forget its position. */
+        buffer_add_format(&event, "id: %s\n", id);
+    }
+    add_error(&event, reply);
+    http_set_header(call, "Cache-Control", "no-store");
+    http_reply(call, 200, CONTENT_TYPE, buffer_bytes(&event));
+    buffer_close(&event);
+}
+
+/* Rejects a stream that has not begun, and frees it. */
 static void reject_stream(struct stream *s, const struct node_reply *reply)
 {
     LIST_REMOVE(s, link);
-    daemon_http_reply(s->call, reply);
+    send_rejection(s->call, reply);
     free_stream(s);
 }
 
@@ -235,15 +271,10 @@ static void fail_stream(struct stream *s, const struct node_reply *reply)
         reject_stream(s, reply);
         return;
     }
-    struct buffer error = {0}, event = {0};
-    write_map(&error, 2);
-    write_text_field(&error, "code", err_name(reply->err));
-    write_text_field(&error, "message", reply->message);
-    buffer_add_format(&event, "event: error\n");
-    add_data(&event, buffer_bytes(&error));
+    struct buffer event = {0};
+    add_error(&event, reply);
     s->pending = true; /* Prevents the write callbacks from starting another request. */
     (void)http_stream_write(s->call, buffer_bytes(&event));
-    buffer_close(&error);
     buffer_close(&event);
     end_stream(s);
 }
@@ -376,7 +407,7 @@ void daemon_changes_close(struct daemon_changes *d)
         if (s->begun) {
             http_stream_end(s->call);
         } else {
-            http_fail(s->call, 503, ERR_SHUTDOWN, NULL);
+            send_rejection(s->call, &(struct node_reply){.err = ERR_SHUTDOWN});
         }
         s->owner = NULL;
         if (!s->pending) {
