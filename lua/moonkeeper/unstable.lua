@@ -38,7 +38,7 @@ local unstable = {
     reject = config.reject,
   },
   health = { is_rejected = trial.is_rejected, publish = health.publish },
-  http = {},
+  http = { lint_url = core.lint_url },
   job = {
     fields = job.fields,
     setting = job.setting,
@@ -100,6 +100,13 @@ function unstable.http.user_of(token)
     error("user_of(token): token must be a string", 2)
   end
   return core.request("user_of", token)
+end
+
+--- Returns the status of a GET request for a health check, or nil and an error. The request uses a
+--- new connection and no proxy, and has no time limit of its own.
+function unstable.http.probe(url)
+  local response, err = core.http_probe(url)
+  return response and response[1], err
 end
 
 --- Adds a credential that was refused in the body of a request to the audit trail.

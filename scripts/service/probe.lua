@@ -15,7 +15,7 @@ local function find_url_error(url)
   if not url:find "^https?://[^/%s]%S*$" then
     return "must be a URL such as http://127.0.0.1:8080/health"
   end
-  return false
+  return mk.unstable.http.lint_url(url)
 end
 
 local function find_setting_error(setting)
@@ -41,13 +41,12 @@ probe.RULE = {
 
 -- The message omits the URL, which can contain credentials.
 local function check_http(url)
-  -- An old connection would not show whether the service still accepts new ones.
-  local response, err = mk.http.get(url, { headers = { connection = "close" } })
-  if not response then
+  local status, err = mk.unstable.http.probe(url)
+  if not status then
     return nil, "the HTTP check failed: " .. err.code
   end
-  if response.status < 200 or response.status >= 400 then
-    return nil, "the HTTP check returned status " .. response.status
+  if status < 200 or status >= 400 then
+    return nil, "the HTTP check returned status " .. status
   end
   return true
 end

@@ -384,7 +384,7 @@ static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
         p->options.actions,
         (struct script_action_origin){.scripts = http->host, .host = p->options.host}, spec,
         rule->url);
-    exchange->reply_bytes_max = spec->reply_bytes_max;
+    exchange->reply_bytes_max = spec->is_probe ? SIZE_MAX : spec->reply_bytes_max;
     LIST_INSERT_HEAD(&http->exchanges, exchange, link);
     exchange->flight = flight_new(exchange, url, spec);
     schedule_send(exchange, rule);

@@ -49,6 +49,7 @@ struct http_exchange {
     bool headers_ended;
     struct buffer body;
     size_t body_bytes_max;
+    bool is_probe; /* See struct http_spec. */
     enum err err; /* ERR_TIMEOUT until the transfer completes. */
     struct errmsg errmsg;
     char curl_error[CURL_ERROR_SIZE];
@@ -163,6 +164,9 @@ static enum err translate_result(struct http_exchange *exchange, CURLcode code)
         return err_format(&exchange->errmsg, ERR_TOO_LARGE,
                           "response headers from %s exceed %d bytes", exchange->endpoint,
                           HEADER_BYTES_MAX);
+    }
+    if (code == CURLE_WRITE_ERROR && exchange->is_probe && exchange->headers_ended) {
+        return ERR_OK; /* on_body() has ended the transfer. */
     }
     switch (code) {
     case CURLE_OK:
@@ -388,7 +392,9 @@ static void set_method_and_body(CURL *easy, const struct http_spec *spec)
         return;
     }
     libcurl.easy_setopt(easy, CURLOPT_CUSTOMREQUEST, spec->method);
-    libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->reply_bytes_max);
+    if (!spec->is_probe) {
+        libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->reply_bytes_max);
+    }
     /* These methods send "Content-Length: 0" if the body is empty. */
     bool expects_body = strcmp(spec->method, "POST") == 0 || strcmp(spec->method, "PUT") == 0 ||
                         strcmp(spec->method, "PATCH") == 0;
@@ -408,8 +414,9 @@ static void set_destination(struct http_exchange *exchange, const struct http_sp
     char text[URL_TEXT_MAX];
     libcurl.easy_setopt(exchange->easy, CURLOPT_URL, url_text(url, text));
     libcurl.easy_setopt(exchange->easy, CURLOPT_PATH_AS_IS, 1L);
+    const bool is_direct = socket_path != NULL || spec->is_probe;
     libcurl.easy_setopt(exchange->easy, CURLOPT_PROXY,
-                        socket_path != NULL ? "" : http_proxy_select(&c->proxies, url));
+                        is_direct ? "" : http_proxy_select(&c->proxies, url));
     /* The proxy is already selected, so libcurl must not apply no_proxy from the environment. */
     libcurl.easy_setopt(exchange->easy, CURLOPT_NOPROXY, "");
     if (c->connect_to.size > 0) {
@@ -676,6 +683,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     exchange->endpoint =
         alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
     exchange->body_bytes_max = spec->reply_bytes_max;
+    exchange->is_probe = spec->is_probe;
     exchange->err = ERR_TIMEOUT;
     exchange->done = done;
     exchange->ctx = ctx;

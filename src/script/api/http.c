@@ -94,24 +94,11 @@ static int fail_url(lua_State *L, const char *message)
     return 2;
 }
 
-/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
- *              ca_file?, cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?)
- *   -> {status, {name, value, ...}, body} | nil, err */
-static int core_http_request(lua_State *L)
+/* Sends a request to the URL in `text`, and yields until it completes. */
+static int send_request(lua_State *L, const char *text, struct http_spec spec, size_t pems_size)
 {
     struct url url;
     struct errmsg errmsg = {""};
-    size_t method_size, body_size;
-    struct http_spec spec = {.method = luaL_checklstring(L, 1, &method_size)};
-    luaL_argcheck(L, fields_is_token(spec.method, method_size), 1, "must be an ASCII token");
-    const char *text = luaL_checkstring(L, 2);
-    /* This comes first, because a pushed value would take the place of an absent argument. */
-    const size_t pems_size = read_connection_arguments(L, &spec);
-    spec.fields = fields_push(L, 3, &spec.fields_count);
-    const char *body = luaL_checklstring(L, 4, &body_size);
-    luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4,
-                  lua_pushfstring(L, "body exceeds %d MiB", BODY_MIB_MAX));
-    read_limit_arguments(L, &spec);
     const struct http_port *port = get_http_port(L);
     dropped_request_check(L);
     struct task *task = task_require_waitable(L);
@@ -125,9 +112,8 @@ static int core_http_request(lua_State *L)
     spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;
     set_lookup_label(task->app, &spec);
-    spec.body = bytes_of(body, body_size);
     /* The largest acceptable response counts in advance toward SCRIPT_REQUESTS_BYTES_MAX. */
-    const size_t size_bytes = body_size + pems_size + spec.reply_bytes_max;
+    const size_t size_bytes = spec.body.size + pems_size + spec.reply_bytes_max;
     uint64_t call =
         request_begin(L, (struct request_cost){.kind = REQUEST_HTTP, .size_bytes = size_bytes});
     if (call == 0) {
@@ -137,6 +123,56 @@ static int core_http_request(lua_State *L)
     task->request = span_begin_http(task->app, &spec);
     port->request(port->ctx, call, &spec);
     return request_await(L, UINT64_MAX, on_response);
+}
+
+/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
+ *              ca_file?, cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?)
+ *   -> {status, {name, value, ...}, body} | nil, err */
+static int core_http_request(lua_State *L)
+{
+    size_t method_size, body_size;
+    struct http_spec spec = {.method = luaL_checklstring(L, 1, &method_size)};
+    luaL_argcheck(L, fields_is_token(spec.method, method_size), 1, "must be an ASCII token");
+    const char *text = luaL_checkstring(L, 2);
+    /* This comes first, because a pushed value would take the place of an absent argument. */
+    const size_t pems_size = read_connection_arguments(L, &spec);
+    spec.fields = fields_push(L, 3, &spec.fields_count);
+    const char *body = luaL_checklstring(L, 4, &body_size);
+    luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4,
+                  lua_pushfstring(L, "body exceeds %d MiB", BODY_MIB_MAX));
+    read_limit_arguments(L, &spec);
+    spec.body = bytes_of(body, body_size);
+    return send_request(L, text, spec, pems_size);
+}
+
+/* http_probe(url) -> {status, {name, value, ...}, body} | nil, err
+ * Sends GET on a new connection and without a proxy. The body may be incomplete. The caller must
+ * limit the time. */
+static int core_http_probe(lua_State *L)
+{
+    /* A small page is read to its end, because a server would log the reset of its connection. */
+    enum { PROBE_BYTES = 64 << 10 };
+    static const struct http_field no_reuse = {"connection", "close"};
+    const struct http_spec spec = {.method = "GET",
+                                   .fields = &no_reuse,
+                                   .fields_count = 1,
+                                   .body = bytes_of_string(""),
+                                   .timeout_us = (uint64_t)INT32_MAX * US_PER_MS,
+                                   .reply_bytes_max = PROBE_BYTES,
+                                   .is_probe = true};
+    return send_request(L, luaL_checkstring(L, 1), spec, 0);
+}
+
+/* lint_url(url) -> why http_request() would refuse the URL, for `lint` and `apps deploy`; always
+ * nil on a node */
+static int core_lint_url(lua_State *L)
+{
+    struct url url;
+    struct errmsg errmsg = {""};
+    const char *text = luaL_checkstring(L, 1);
+    const bool is_refused = thread_app(L)->lints_strictly && url_parse(text, &url, &errmsg) != ERR_OK;
+    lua_pushstring(L, is_refused ? errmsg.text : NULL);
+    return 1;
 }
 
 /* ---- routes ---------------------------------------------------------------------------------- */
@@ -396,7 +432,8 @@ void api_http_add(lua_State *L)
         {"http_unroute", core_http_unroute}, {"http_defer", core_http_defer},
         {"http_stream", core_http_stream},   {"http_stream_id", core_http_stream_id},
         {"http_send", core_http_send},       {"http_offer", core_http_offer},
-        {"http_receive", core_http_receive}, {NULL, NULL},
+        {"http_receive", core_http_receive}, {"http_probe", core_http_probe},
+        {"lint_url", core_lint_url}, {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }
