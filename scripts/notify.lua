@@ -6,7 +6,7 @@
 --
 --   pending -> accepted     the receiver acknowledged the event
 --           -> summarized   the event was merged into a summary event
---           -> rejected     the receiver rejected the event permanently
+--           -> rejected     the receiver rejected the event; see Outbox:reopen_rejected()
 --           -> given_up     delivery failed for give_up_ms
 --
 --   notify.events         event IDs and descriptions

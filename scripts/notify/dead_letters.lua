@@ -84,9 +84,13 @@ function DeadLetters:remove_oldest(options)
   end
 end
 
+function DeadLetters:key_of(event)
+  return self.prefix .. event.id
+end
+
 -- Stores an event and removes the oldest records beyond the limit. Raises an error on failure.
 function DeadLetters:add(event, reason, lead)
-  local key = self.prefix .. event.id
+  local key = self:key_of(event)
   local options = { fence = lead, reserve = true }
   assert(mk.kv.set(key, to_record(event, reason), options))
   rejected:add()

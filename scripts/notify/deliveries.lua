@@ -46,6 +46,7 @@ end
 ---@field outbox notify.Outbox
 ---@field backoff notify.Backoff
 ---@field is_throttled boolean Whether the previous step had to wait for the rate limit.
+---@field has_reopened boolean Whether the events that earlier senders saw rejected are pending again.
 local Sender = {}
 Sender.__index = Sender
 
@@ -150,6 +151,11 @@ end
 
 -- Processes the oldest pending event. Returns the delay before the next step, or nil if idle.
 function Sender:step()
+  -- Some receivers reject every event while the URL is wrong, and it may have been corrected.
+  if not self.has_reopened and self.outbox:reopen_rejected(self.deliveries.rejected_events) then
+    return 0
+  end
+  self.has_reopened = true
   local pending, finished = self.outbox:sorted()
   for _, item in ipairs(pending) do
     if self.deliveries.accepted[item.value.id] then
@@ -233,6 +239,7 @@ function Deliveries:run(lead)
     lead = lead,
     outbox = outbox.new(lead, self.settings, self.keys),
     is_throttled = false,
+    has_reopened = false,
   }, Sender)
   -- Wait for proposals that this node made before its lease lapsed.
   sender.outbox:barrier()

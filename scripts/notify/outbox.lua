@@ -108,7 +108,7 @@ function Outbox:is_pending(id)
 end
 
 -- Returns an event's place in the queue, which is normally the log index of its latest write. A
--- pending summary takes the place of its first event, so that newer events do not overtake it.
+-- pending summary or a reopened event has an earlier place, so that newer events do not overtake it.
 local function get_position(item)
   if item.value.state == "pending" and item.value.position then
     return item.value.position
@@ -212,6 +212,31 @@ function Outbox:close(item, state)
     build_finish_op(item, state, self.lead),
     { op = "delete", key = self.keys.attempt },
   }
+end
+
+-- Makes the events pending again that were rejected after the last accepted one, and deletes their
+-- dead letters. Each call handles the latest of them and puts those at the front of the queue, so
+-- the order is correct wherever a leader stops. Returns false if there are none.
+function Outbox:reopen_rejected(dead_letters)
+  local pending, finished = self:sorted()
+  local position = pending[1] and get_position(pending[1])
+  local ops = {}
+  for i = #finished, 1, -1 do
+    local item = finished[i]
+    if item.value.state == "accepted" or #ops >= BATCH then
+      break
+    end
+    if item.value.state == "rejected" then
+      position = (position or item.version) - 1
+      table.insert(ops, build_update_op(item, { state = "pending", position = position }))
+      table.insert(ops, { op = "delete", key = dead_letters:key_of(item.value) })
+    end
+  end
+  if #ops == 0 then
+    return false
+  end
+  self:commit(ops)
+  return true
 end
 
 -- Replaces the first pending events with one summary. Returns false if there are not several of

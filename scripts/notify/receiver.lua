@@ -6,6 +6,8 @@ local cron_runs = require "notify.cron_runs"
 local summary = require "notify.summary"
 
 local OUTPUT_BYTES = 1024
+-- Slack and Mattermost read <...> in the text of a webhook as a mention or a link.
+local ENTITIES = { ["&"] = "&amp;", ["<"] = "&lt;", [">"] = "&gt;" }
 
 local receiver = {}
 
@@ -14,7 +16,7 @@ function receiver.check_url(url)
   if not url:find "^[Hh][Tt][Tt][Pp][Ss]?://[%w%[]" then
     return "must begin with http:// or https:// followed by a host"
   end
-  return false
+  return mk.unstable.http.lint_url(url)
 end
 
 function receiver.check_headers(headers)
@@ -56,12 +58,23 @@ local function compose_text(settings, event)
   return text .. "\n\n" .. output
 end
 
--- Returns the results of receiver.send().
-local function post_to_webhook(settings, event, body)
-  local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
+-- Returns the configured headers, and the default ones that they do not replace.
+local function build_headers(settings, event)
+  local defaults = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
+  local headers = {}
   for name, value in pairs(settings.headers or {}) do
     headers[name] = value
+    defaults[name:lower()] = nil
   end
+  for name, value in pairs(defaults) do
+    headers[name] = value
+  end
+  return headers
+end
+
+-- Returns the results of receiver.send().
+local function post_to_webhook(settings, event, body)
+  local headers = build_headers(settings, event)
   local resp, err =
     mk.http.post(settings.url, { body = body, headers = headers, timeout_ms = settings.timeout_ms })
   -- The reason is stored in the outbox, and the error can quote a URL that is secret.
@@ -115,6 +128,9 @@ end
 -- delay, and whether the failure is permanent. `token` is the fencing token that the receiver gets.
 function receiver.send(settings, event, token)
   local text = make_printable(compose_text(settings, event))
+  if settings.url then
+    text = text:gsub("[&<>]", ENTITIES)
+  end
   local body = receiver.encode {
     id = event.id,
     event = event.event,
