@@ -209,7 +209,7 @@ local function print_failure_output(runs)
   if last.state == "ok" or type(last.output) ~= "string" then
     return
   end
-  print("\nOutput of the last attempt:")
+  cli.printf "\nOutput of the last attempt:"
   for line in last.output:gmatch "[^\r\n]+" do
     print("  " .. line:gsub("%c", " "))
   end

@@ -161,7 +161,7 @@ local function run(args)
     global_value_flags = global_value_flags,
     summaries = table.concat(summaries, "\n        "),
   })
-  print(script)
+  io.write(script, "\n")
 end
 
 return {

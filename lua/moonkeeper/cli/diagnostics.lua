@@ -161,7 +161,7 @@ local function run(args)
   end
   local text = format_json(report, "")
   if path == "-" then
-    return cli.printf("%s", text)
+    return io.write(text, "\n")
   end
   local failure = cli.write_private_file(path, text .. "\n")
   if failure then

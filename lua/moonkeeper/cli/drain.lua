@@ -88,6 +88,9 @@ end
 
 local function format_reasons(reasons)
   local lines = table.move(reasons, 1, math.min(#reasons, REASONS_SHOWN), 1, {})
+  for i, line in ipairs(lines) do
+    lines[i] = cli.to_line(line)
+  end
   if #reasons > #lines then
     lines[#lines + 1] = ("and %d more"):format(#reasons - #lines)
   end

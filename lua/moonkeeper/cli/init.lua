@@ -22,28 +22,45 @@ cli.APPLIED = {} -- a read level; see read_options()
 -- ---- output and errors --------------------------------------------------------------------------
 
 -- Subcommands print text that other users control, so the standard functions are replaced with
--- versions that escape control characters. cli.write_data prints data that must reach a pipe
--- unchanged.
+-- versions that escape control characters. A value cannot begin a new line either, except in
+-- io.write, which is for documents. cli.write_data prints data that must reach a pipe unchanged.
 function io.write(...) -- luacheck: ignore 122
   return io.stdout:write(core.escape(table.concat { ... }, IS_MULTILINE))
+end
+
+-- Returns the text with \xNN in place of each byte at which a reader of lines would split it. The
+-- shell drops a NUL byte, and so would read another name.
+function cli.to_line(text)
+  return (text:gsub("[\0\n\r]", core.escape))
 end
 
 function print(...) -- luacheck: ignore 121
   local words = table.pack(...)
   for i = 1, words.n do
-    words[i] = tostring(words[i])
+    words[i] = cli.to_line(tostring(words[i]))
   end
   io.write(table.concat(words, "\t"), "\n"):flush()
 end
 
+-- Like string.format, but only the format can contain line breaks.
+local function format_lines(format, ...)
+  local values = table.pack(...)
+  for i = 1, values.n do
+    if type(values[i]) == "string" then
+      values[i] = cli.to_line(values[i])
+    end
+  end
+  return format:format(table.unpack(values, 1, values.n))
+end
+
 -- Prints a formatted line to stdout.
 function cli.printf(format, ...)
-  io.write(format:format(...), "\n")
+  io.write(format_lines(format, ...), "\n")
 end
 
 -- Prints a formatted line to stdout in the style "warn" or "bad".
 function cli.alert(style, format, ...)
-  local text = core.escape(format:format(...), IS_MULTILINE)
+  local text = core.escape(format_lines(format, ...), IS_MULTILINE)
   if cli.color then
     text = COLORS[style] .. text .. RESET_COLOR
   end
@@ -81,7 +98,7 @@ function cli.print_list(items, columns, to_row)
     return cli.table(columns, rows)
   end
   for _, row in ipairs(rows) do
-    io.write(row[1], "\n")
+    cli.printf("%s", row[1])
   end
 end
 

@@ -292,7 +292,7 @@ end
 local function print_keys(request, flags)
   request.keys_only = true
   each_record(request, flags, function(item)
-    cli.write_data(item.key .. "\n")
+    cli.write_data(cli.to_line(item.key) .. "\n")
   end)
 end
 

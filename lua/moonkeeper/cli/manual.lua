@@ -99,7 +99,7 @@ function Page:add(kind, ...)
 end
 
 function Page:print()
-  print(table.concat(self, self.format.separator))
+  io.write(table.concat(self, self.format.separator), "\n")
 end
 
 -- Adds a description. As in --help, indented lines keep their layout and other lines form

@@ -68,7 +68,7 @@ local function print_result(result, command)
     return
   end
   if type(result) ~= "table" then
-    return print(to_cell(result))
+    return io.write(to_cell(result), "\n")
   end
   local fields = list_fields(result)
   if fields then

@@ -39,9 +39,6 @@ local function format_fields(fields)
     end
   end
   table.sort(parts)
-  for frame in tostring(fields.traceback or ""):gmatch "[^\n\t]+" do
-    parts[#parts + 1] = "\n    " .. quote(frame, "%c")
-  end
   return table.concat(parts)
 end
 
@@ -63,6 +60,9 @@ local function print_line(line)
     message,
     format_fields(line.fields)
   )
+  for frame in tostring(line.fields.traceback or ""):gmatch "[^\n\t]+" do
+    cli.printf("    %s", quote(frame, "%c"))
+  end
 end
 
 -- Prints the newest `count` lines, or all lines, in time order. The sort is stable.

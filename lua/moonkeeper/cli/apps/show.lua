@@ -93,8 +93,9 @@ return function(name, version, file)
     version.state,
     app.path
   )
-  cli.printf("\n-- ==> configuration <==\nreturn %s", format_value(config, ""))
+  io.write("\n-- ==> configuration <==\nreturn ", format_value(config, ""), "\n")
   for _, path in ipairs(sorted_keys(app.files)) do
-    cli.printf("\n-- ==> %s <==\n%s", path, (app.files[path]:gsub("\n$", "")))
+    cli.printf("\n-- ==> %s <==", path)
+    io.write((app.files[path]:gsub("\n$", "")), "\n")
   end
 end
