@@ -390,6 +390,11 @@ function core.http_defer(...) end
 ---@return any ...
 function core.http_offer(...) end
 
+-- http_probe(url) -> {status, {name, value, ...}, body} | nil, err Sends GET on a new connection and
+-- without a proxy. The body may be incomplete. The caller must limit the time. (src/script/api/http.c)
+---@return any ...
+function core.http_probe(...) end
+
 -- http_receive(id) -> the next message of a gRPC call, or nil after the last one. Blocks.
 -- (src/script/api/http.c)
 ---@return any ...
@@ -514,6 +519,11 @@ function core.json.decode_request(...) end
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end
+
+-- lint_url(url) -> why http_request() would refuse the URL | nil The result is nil except in `lint`,
+-- `apps deploy` and a trial, so that an accepted version keeps running. (src/script/api/http.c)
+---@return any ...
+function core.lint_url(...) end
 
 -- list_lineage() -> the current task, followed by its ancestors (src/script/api/task.c)
 ---@return any ...

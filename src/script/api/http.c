@@ -163,14 +163,17 @@ static int core_http_probe(lua_State *L)
     return send_request(L, luaL_checkstring(L, 1), spec, 0);
 }
 
-/* lint_url(url) -> why http_request() would refuse the URL, for `lint` and `apps deploy`; always
- * nil on a node */
+/* lint_url(url) -> why http_request() would refuse the URL | nil
+ * The result is nil except in `lint`, `apps deploy` and a trial, so that an accepted version
+ * keeps running. */
 static int core_lint_url(lua_State *L)
 {
     struct url url;
     struct errmsg errmsg = {""};
     const char *text = luaL_checkstring(L, 1);
-    const bool is_refused = thread_app(L)->lints_strictly && url_parse(text, &url, &errmsg) != ERR_OK;
+    const struct app *app = thread_app(L);
+    const bool is_new = app->lints_strictly || app->is_on_trial;
+    const bool is_refused = is_new && url_parse(text, &url, &errmsg) != ERR_OK;
     lua_pushstring(L, is_refused ? errmsg.text : NULL);
     return 1;
 }
@@ -433,7 +436,7 @@ void api_http_add(lua_State *L)
         {"http_stream", core_http_stream},   {"http_stream_id", core_http_stream_id},
         {"http_send", core_http_send},       {"http_offer", core_http_offer},
         {"http_receive", core_http_receive}, {"http_probe", core_http_probe},
-        {"lint_url", core_lint_url}, {NULL, NULL},
+        {"lint_url", core_lint_url},         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }

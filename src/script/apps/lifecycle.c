@@ -160,6 +160,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->traces_only_errors = spec->kind == SCRIPT_APP_MANAGER || spec->kind == SCRIPT_APP_EVAL;
     app->version = spec->version;
     app->lints_strictly = spec->lint_strictly;
+    app->is_on_trial = spec->kind == SCRIPT_APP_DEPLOYED && spec->lint;
     app_add_secrets(app, spec->secrets, spec->secret_values);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
                                                                : host->options.limits.memory_bytes);

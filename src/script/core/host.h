@@ -123,6 +123,7 @@ struct app {
      * the secrets are. */
     bool has_rejected_settings;
     bool lints_strictly;         /* see struct script_app */
+    bool is_on_trial;            /* was loaded as a version on trial */
     struct buffer lint_warnings; /* lines from the strict check */
 
     /* The main chunk. */
