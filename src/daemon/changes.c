@@ -23,7 +23,7 @@ enum {
 };
 
 #define CONTENT_TYPE "text/event-stream"
-#define NO_START UINT64_MAX /* the client did not request a start index */
+#define NO_START     UINT64_MAX /* the client did not request a start index */
 
 struct stream {
     LIST_ENTRY(stream) link;

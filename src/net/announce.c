@@ -13,7 +13,7 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { NEIGHBOR_HOP_LIMIT = 255 }; /* Receivers discard advertisements with any other value. */
+enum { NEIGHBOR_HOP_LIMIT = 255 };     /* Receivers discard advertisements with any other value. */
 enum { ALTERNATIVE_NAME_BYTES = 128 }; /* ALTIFNAMSIZ of the kernel */
 
 union ip_address {
@@ -186,7 +186,8 @@ static enum err send_announcement(const struct interface *interface, const union
                           "cannot open a raw socket, which requires CAP_NET_RAW: %s",
                           strerror(errno));
     }
-    bool sent = is_ipv4 ? send_arp(fd, &interface->link, &ip->v4) : send_advertisement(fd, interface, ip->v6);
+    bool sent = is_ipv4 ? send_arp(fd, &interface->link, &ip->v4)
+                        : send_advertisement(fd, interface, ip->v6);
     enum err e =
         sent ? ERR_OK
              : err_format(errmsg, ERR_IO, "cannot send the announcement: %s", strerror(errno));

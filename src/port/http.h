@@ -52,9 +52,9 @@ struct http_spec {
     const struct http_field *fields;
     size_t fields_count;
     struct bytes body;
-    uint64_t timeout_us;           /* Timeout for the entire request. */
-    size_t reply_bytes_max;        /* Maximum response body size. */
-    bool is_probe; /* Uses no proxy, and ends at reply_bytes_max instead of failing. */
+    uint64_t timeout_us;    /* Timeout for the entire request. */
+    size_t reply_bytes_max; /* Maximum response body size. */
+    bool is_probe;          /* Uses no proxy, and ends at reply_bytes_max instead of failing. */
     const char *paths[HTTP_PATHS]; /* NULL if unset. The files are in PEM format. */
     struct bytes pems[HTTP_PATHS]; /* Contents of the TLS files, which the caller has read. */
 };

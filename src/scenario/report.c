@@ -251,8 +251,8 @@ static void add_passed_or_skipped_case(const struct suite_case *c, const struct 
     text_add_printable(&name, bytes_of_string(suite_case_definition(c)->name), TEXT_ONE_LINE);
     bool skipped = c->skipped > 0;
     buffer_add_format(out, "  %s%s%s  %-*s  %s", color_code(style, skipped ? YELLOW : GREEN),
-                      skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, buffer_text(&name),
-                      color_code(style, DIM));
+                      skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN,
+                      buffer_text(&name), color_code(style, DIM));
     buffer_close(&name);
     if (skipped) {
         text_add_printable(out, buffer_bytes(&c->skip_reason), TEXT_ONE_LINE);

@@ -6,8 +6,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/json_text.h"
 #include "base/alloc.h"
+#include "base/json_text.h"
 #include "cli/cli.h"
 #include "os/loop.h"
 #include "scenario/jobs.h"

@@ -50,7 +50,7 @@ struct http_exchange {
     struct buffer body;
     size_t body_bytes_max;
     bool is_probe; /* See struct http_spec. */
-    enum err err; /* ERR_TIMEOUT until the transfer completes. */
+    enum err err;  /* ERR_TIMEOUT until the transfer completes. */
     struct errmsg errmsg;
     char curl_error[CURL_ERROR_SIZE];
 

@@ -190,9 +190,9 @@ static void no_format_has_control_characters(void **state)
     struct fixture f;
     fixture_init(&f);
     f.file.path = text;
-    struct buffer *const fields[] = {&f.failure.where,    &f.failure.message,    &f.failure.trace,
-                                     &f.failure.log,      &f.failure.timeline,   &f.failure.faults,
-                                     &f.failure.actions,  &f.runs[2].skip_reason};
+    struct buffer *const fields[] = {&f.failure.where,   &f.failure.message,    &f.failure.trace,
+                                     &f.failure.log,     &f.failure.timeline,   &f.failure.faults,
+                                     &f.failure.actions, &f.runs[2].skip_reason};
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++) {
         set(fields[i], text);
     }
