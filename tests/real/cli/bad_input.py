@@ -892,6 +892,41 @@ class Online(unittest.TestCase):
             got = json.loads(self.call(OK, "-o", "json", "kv", "get", "stdin").stdout)
             self.assertEqual(got["value"], expected)
 
+    def test_key_cannot_forge_a_line(self):
+        ops = [{"op": "set", "key": f"line/a{c}b", "value": 1} for c in "\0\t\n\r\\"]
+        self.call(OK, "propose", "kv", "txn", json.dumps({"ops": ops}))
+        self.assertEqual(
+            self.call(OK, "kv", "list", "line/", "-o", "simple").stdout,
+            "line/a\\x00b\nline/a\tb\nline/a\\x0ab\nline/a\\x0db\nline/a\\b\n",
+        )
+
+    def test_row_of_an_app_cannot_forge_a_line(self):
+        app = os.path.join(self.cluster.directory, "rows.lua")
+        with open(app, "w") as f:
+            f.write(
+                'require("moonkeeper").command("list", function() return { { a = "x\\ny" } } end, '
+                '{ help = "List" })'
+            )
+        self.call(OK, "apps", "deploy", "rows", app, "--trial", "0")
+        self.addCleanup(self.call, OK, "apps", "remove", "rows")
+        done = self.call(OK, "apps", "call", "rows", "list", "-o", "simple")
+        self.assertEqual(done.stdout, "x\\x0ay\n")
+
+    def test_unusable_url_is_refused_at_the_deployment(self):
+        directory = self.cluster.directory
+        settings, secret = os.path.join(directory, "url.lua"), os.path.join(directory, "url")
+        for url in "http://me:sesame@localhost/", "http://localhost:x/sesame", "http://[::1/sesame":
+            with open(secret, "w") as f:
+                f.write(url)
+            for value in f'"{url}"', f'{{ from_file = "{secret}" }}':
+                with open(settings, "w") as f:
+                    f.write(f"return {{ url = {value} }}")
+                done = self.call(
+                    ERROR, "apps", "deploy", "notify", "bundled:notify", "--config", settings
+                )
+                self.assertRegex(done.stderr, "config: url|<config.url>")
+                self.assertNotIn("sesame", done.stderr)
+
     def test_stored_text_cannot_control_a_terminal(self):
         hostile = "tty/\x1b]0;x\x07\r\x9b2J"
         self.call(OK, "kv", "set", hostile, hostile)

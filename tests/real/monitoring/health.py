@@ -135,6 +135,20 @@ class Health(unittest.TestCase):
         other.kill(guardian=True)
         self.assertRegex(stream.read().decode(), r'event: error\ndata: .*"not_leader"')
         self.assertEqual(node.http_request("GET", "/changes")[0], 503)
+        # An EventSource would not reconnect after that status.
+        for headers, position in (
+            ({"Accept": "text/event-stream"}, ""),
+            ({"Last-Event-ID": "1"}, "id: 1\n"),
+        ):
+            connection.close()
+            connection.request("GET", "/changes", headers=headers)
+            stream = connection.getresponse()
+            self.assertEqual(
+                (stream.status, stream.headers["Content-Type"]), (200, "text/event-stream")
+            )
+            self.assertRegex(
+                stream.read().decode(), f'^{position}event: error\ndata: .*"not_leader"'
+            )
         self.assertEqual(
             moonkeeper("kv", "watch", "--from-index", "1", "-e", node.address()).returncode, 3
         )

@@ -359,6 +359,102 @@ t.describe("a rejected notification", function()
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
+t.describe("a webhook", function()
+  local function start(settings)
+    settings.events = { "member_added" }
+    local c = notices.cluster("sim", config(settings), { n = 1 })
+    c:http_server(notices.URL, { status = 200 })
+    c:start()
+    c:wait_leader()
+    return c
+  end
+
+  -- Records events, and lets the receiver answer them with this status.
+  local function add(c, status, ids)
+    c:http_server(notices.URL, { status = status })
+    for _, id in ipairs(ids) do
+      local event = { id = id, event = "member_added", text = id, term = 1, state = "pending" }
+      event.details, event.observed_ms = { cause = id }, 1800000000000
+      t.ok(c:propose("kv", "set", { key = notices.PREFIX .. id, value = event }))
+    end
+    c:run_for(2000)
+  end
+
+  -- Reloads notify, and returns the IDs that the receiver then answers with this status.
+  local function reload(c, status)
+    c:http_server(notices.URL, { status = status })
+    local before = #notices.received(c)
+    t.ok(c:reload(1, { force = true }))
+    c:run_for(3000)
+    local ids = {}
+    for i, notice in ipairs(notices.received(c)) do
+      if i > before then
+        table.insert(ids, notice.id)
+      end
+    end
+    return ids
+  end
+
+  t.it("gets the events that it has rejected since the last accepted one again", function()
+    local c <close> = start {}
+    add(c, 400, { "old" })
+    add(c, 200, { "accepted" })
+    add(c, 400, { "z", "y" })
+    t.eq(reload(c, 400), { "z", "y" })
+    -- The event w is older than the rejection of x, and is still pending at the reload.
+    add(c, 503, { "x", "w" })
+    c:http_server(notices.URL, function(_, request)
+      return { status = request.headers["idempotency-key"] == "x" and 400 or 503 }
+    end)
+    c:run_for(2000)
+    c:crash(1)
+    c:http_server(notices.URL, { status = 200 })
+    local before = #notices.received(c)
+    c:restart(1)
+    wait_for(c, "z")
+    c:run_for(2000)
+    local received = notices.received(c)
+    t.eq(#received, before + 4)
+    for i, id in ipairs { "z", "y", "x", "w" } do
+      t.eq(received[before + i].id, id)
+    end
+    t.eq(reload(c, 200), {})
+    local dead = t.ok(c:query("kv", "list", { prefix = "notify/dead/" })).items
+    t.eq({ #dead, dead[1].key }, { 1, "notify/dead/old" })
+  end, { modes = { "sim" } })
+
+  t.it("gets more rejected events than one command can change in order", function()
+    local c <close> = start { rate_limit = 100 }
+    local ids = {}
+    for i = 1, 70 do
+      ids[i] = "e" .. 100 - i
+    end
+    add(c, 400, ids)
+    t.eq(reload(c, 200), ids)
+  end, { modes = { "sim" } })
+
+  t.it("gets a text without markup, and raw details", function()
+    local c <close> = start {}
+    add(c, 200, { "<!channel>&" })
+    local notice = notices.received(c)[1]
+    t.match(notice.text, "%] &lt;!channel&gt;&amp;$")
+    t.eq(notice.details.cause, "<!channel>&")
+  end, { modes = { "sim" } })
+
+  t.it("gets a configured header in place of a default one in another case", function()
+    local c <close> = start { headers = { ["Content-Type"] = "text/plain" } }
+    add(c, 200, { "a" })
+    t.eq(c:http_requests(notices.URL)[1].headers["content-type"], "text/plain")
+  end, { modes = { "sim" } })
+
+  t.it("with a URL that a deployment refuses does not stop a running app", function()
+    local c <close> =
+      t.cluster { n = 1, scripts = { "bundled:notify" }, config = { url = "http://a:b@c/" } }
+    c:start()
+    t.eq(c:wait_leader():status().apps[1].state, "running")
+  end, { modes = { "sim" } })
+end)
+
 t.describe("a malformed event record", function()
   t.it("does not block other notifications [slow]", function()
     local c <close> = notices.cluster("sim", config { events = { "leader_elected" } })

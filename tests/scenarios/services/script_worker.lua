@@ -134,6 +134,18 @@ t.describe("a worker with a check", function()
     t.ne(t.ok(list_nodes(c, "a")[2]), node)
   end)
 
+  t.it("passes if the answer takes most of a long interval", function()
+    local settings = worker("a", { interval_ms = 15000, start_ms = 20000, check = { http = URL } })
+    local c <close> =
+      t.cluster { n = 1, scripts = { "bundled:worker" }, config = { workers = { settings } } }
+    c:program "a"
+    c:http_server(URL, { latency_ms = 12000 })
+    c:start()
+    singleton.wait_for(c, "a")
+    c:run_for(14000)
+    t.eq(entry_of(c, 1).state, "running")
+  end)
+
   t.it("has its output saved when the check begins to fail", function()
     local c <close> = t.cluster {
       n = 1,
