@@ -108,7 +108,7 @@ function Outbox:is_pending(id)
 end
 
 -- Returns an event's place in the queue, which is normally the log index of its latest write. A
--- pending summary or a reopened event has an earlier place, so that newer events do not overtake it.
+-- pending summary or a reopened event has an earlier place, so that newer ones do not overtake it.
 local function get_position(item)
   if item.value.state == "pending" and item.value.position then
     return item.value.position

@@ -218,8 +218,8 @@ check(
   "service.check",
   "rejects a peer address, a link without carrier and a failing service",
   [=[
-> node.exec, node.http, link = {}, {}, "<UP,LOWER_UP>"
->> function node.http.get() return response, { code = "timeout" } end
+> node.exec, link = {}, "<UP,LOWER_UP>"
+>> function mk.unstable.http.probe() return status, { code = "timeout" } end
 >> function node.exec.run(argv)
 >>   if argv[3] == "link" then return result or { code = 0, stdout = link }, "no ip" end
 >>   return { code = 0, stdout = "" }
@@ -240,9 +240,9 @@ nil 2001:db8::1 is the peer address of n1
 true nil
 > run(nil, { http = "u" })
 nil the HTTP check failed: timeout
-> response = { status = 400 } return run(nil, { http = "u" })
+> status = 400 return run(nil, { http = "u" })
 nil the HTTP check returned status 400
-> response = { status = 204 } return run(nil, { http = "u" })
+> status = 204 return run(nil, { http = "u" })
 true nil
 > link = "<UP>" return run()
 nil the link of eth0 is down

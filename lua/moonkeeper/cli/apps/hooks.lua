@@ -38,7 +38,7 @@ local function print_empty_hint(statuses)
   local ids = {}
   for i, status in ipairs(statuses) do
     if #status.apps > 0 then
-      return print(NO_HOOKS)
+      return cli.printf(NO_HOOKS)
     end
     ids[i] = status.id
   end

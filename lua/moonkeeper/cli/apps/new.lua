@@ -10,16 +10,16 @@ local NAME_BYTES_MAX = 63
 local TYPES_DIRECTORY = ".types" -- hidden, so that it is neither deployed nor searched for tests
 
 local NEXT_STEPS = [[
-Created NAME with the app main.lua, its settings.lua and the test main_test.lua.
+Created %s with the app main.lua, its settings.lua and the test main_test.lua.
 
 Check it, test it in the simulator, and run it on a local cluster:
-  cd NAME
+  cd %s
   moonkeeper lint . -c settings.lua
   moonkeeper test .
   moonkeeper dev . -c settings.lua
 
 To deploy it to a real cluster, or to one that "moonkeeper dev" runs without an app:
-  moonkeeper apps deploy NAME . -c settings.lua]]
+  moonkeeper apps deploy %s . -c settings.lua]]
 
 -- Applies the rule of the state machine mk.apps, so that the app can be deployed under its name.
 local function check_name(name)
@@ -117,7 +117,7 @@ local function run(args)
     fail_to_create(name, fill_reason)
   end
   local record = { app = name, files = names.sorted_keys(files), changed = true }
-  cli.confirm_quietly(record, "%s", (NEXT_STEPS:gsub("NAME", name)))
+  cli.confirm_quietly(record, NEXT_STEPS, name, name, name)
 end
 
 return {
