@@ -3,10 +3,10 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/user_text.h"
 #include "net/tls/internal.h"
 
-#define BYTE_ORDER_MARK "\xEF\xBB\xBF"
-#define NOT_PEM         "it must be PEM text, and not DER, PKCS #12 or UTF-16"
+#define NOT_PEM "it must be PEM text, and not DER, PKCS #12 or UTF-16"
 
 static const char no_password[] = ""; /* Otherwise OpenSSL asks for one on the terminal. */
 
@@ -18,11 +18,8 @@ static bool contains(struct bytes text, const char *part)
 /* Removes the indentation of a line, and the byte order mark of a file that was appended there. */
 static struct bytes trim_line(struct bytes line)
 {
-    const size_t mark_size = strlen(BYTE_ORDER_MARK);
+    line = user_text_skip_mark(line);
     size_t at = 0;
-    if (line.size >= mark_size && memcmp(line.data, BYTE_ORDER_MARK, mark_size) == 0) {
-        at = mark_size;
-    }
     while (at < line.size && (line.data[at] == ' ' || line.data[at] == '\t')) {
         at++;
     }
