@@ -5,6 +5,7 @@
 -- of package.path, such as "?/init.lua".
 local compat = require "moonkeeper.runtime.compat"
 local names = require "moonkeeper.util.names"
+local user_text = require "moonkeeper.util.user_text"
 local read_token = require "moonkeeper.runtime.lint.lexer"
 
 local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/core/sources.h
@@ -147,7 +148,7 @@ end
 --- does not compile, comments and strings count too.
 function dependencies.list_required(text)
   local modules = {}
-  text = text:gsub("^#", "--") -- A script may begin with #!.
+  text = user_text.to_code(text)
   if load(text, "", "t") then
     for i, call in ipairs((find_requires(text))) do
       modules[i] = call.module
@@ -202,7 +203,7 @@ function dependencies.list_missing(files, prefix)
   local missing = {}
   local is_seen = {}
   for _, path in ipairs(queue) do
-    local text = files[path]:gsub("^#[^\n]*", "") -- load() does not accept a "#!" line.
+    local text = user_text.to_code(files[path])
     if not load(text, path, "t") then
       text = "" -- find_requires() needs a source that compiles.
     end

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "script/core/bundled.h"
+#include "script/core/sources.h"
 #include "script/script.h"
 
 /* Converts the status of lua_load(). After a failure, the message is on top of the stack. */
@@ -13,15 +14,25 @@ static enum err check_status(lua_State *L, int status, struct errmsg *errmsg)
     if (status == LUA_OK) {
         return ERR_OK;
     }
-    return err_format(errmsg, status == LUA_ERRFILE ? ERR_IO : ERR_INVALID, "%s",
-                      lua_tostring(L, -1));
+    return err_format(errmsg, ERR_INVALID, "%s", lua_tostring(L, -1));
+}
+
+static enum err compile_file(lua_State *L, const char *path, struct errmsg *errmsg)
+{
+    struct buffer text = {};
+    enum err e = ERR_IO;
+    if (sources_read_file(path, &text, errmsg) == ERR_OK) {
+        e = check_status(L, sources_compile(L, path, buffer_bytes(&text)), errmsg);
+    }
+    buffer_close(&text);
+    return e;
 }
 
 /* Compiles a script, including the modules of a bundled script. */
 static enum err compile_script(lua_State *L, const char *path, struct errmsg *errmsg)
 {
     if (!is_bundled_path(path)) {
-        return check_status(L, luaL_loadfilex(L, path, "t"), errmsg);
+        return compile_file(L, path, errmsg);
     }
     struct bytes text;
     const enum err err = bundled_find(path, &text, errmsg);

@@ -13,6 +13,7 @@
 #include "base/alloc.h"
 #include "base/text.h"
 #include "lua/embed.h"
+#include "lua/user_source.h"
 #include "port/files.h"
 #include "script/core/app.h"
 #include "script/core/host.h"
@@ -62,9 +63,8 @@ static enum err read_to_end(int fd, const char *path, struct buffer *out, struct
                       FILE_BYTES_MAX >> 20);
 }
 
-/* Reads a whole file into an empty buffer, which stays empty after a failure. O_NONBLOCK prevents a
- * FIFO from blocking the thread. */
-static enum err read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
+/* O_NONBLOCK prevents a FIFO from blocking the thread. */
+enum err sources_read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
     if (fd < 0) {
@@ -79,7 +79,7 @@ static enum err read_file(const char *path, struct buffer *out, struct errmsg *e
     return e;
 }
 
-/* Like read_file(), but through the host's files port if it has one, which limits the wait for a
+/* Like sources_read_file(), but through the host's files port if it has one, which limits the wait for a
  * hung mount. */
 static enum err read_source(const struct sources *sources, const char *path, struct buffer *out,
                             struct errmsg *errmsg)
@@ -87,7 +87,7 @@ static enum err read_source(const struct sources *sources, const char *path, str
     const struct app *app = sources->app;
     const struct files_port *port = app != NULL ? app->host->options.files : NULL;
     if (port == NULL || port->read_now == NULL) {
-        return read_file(path, out, errmsg);
+        return sources_read_file(path, out, errmsg);
     }
     /* The port remembers a hung read by this name. Each specification gets a distinct name, so that
      * an app can be moved off a hung mount. */
@@ -97,7 +97,7 @@ static enum err read_source(const struct sources *sources, const char *path, str
     text_copy(request.label.app, sizeof request.label.app, app->name);
     secrets_append_line(bytes_of_string(path), app->secrets, request.label.text,
                         sizeof request.label.text);
-    return port->read_now(port->ctx, &request, read_file, out, errmsg);
+    return port->read_now(port->ctx, &request, sources_read_file, out, errmsg);
 }
 
 static struct source_file *add_file(struct sources *sources, struct bytes path, struct bytes text)
@@ -206,28 +206,11 @@ bool sources_find(const struct sources *sources, const char *path, struct bytes 
     return true;
 }
 
-/* Returns the offset after a byte order mark and a first line that begins with "#". The newline is
- * not skipped, so that line numbers remain correct. */
-static size_t find_code_start(struct bytes text)
-{
-    static const char bom[] = "\xef\xbb\xbf";
-    const size_t bom_size = sizeof bom - 1;
-    size_t start = text.size >= bom_size && memcmp(text.data, bom, bom_size) == 0 ? bom_size : 0;
-    if (start < text.size && text.data[start] == '#') {
-        while (start < text.size && text.data[start] != '\n') {
-            start++;
-        }
-    }
-    return start;
-}
-
 int sources_compile(lua_State *L, const char *path, struct bytes text)
 {
-    const size_t start = find_code_start(text);
-    const char *code = start < text.size ? (const char *)text.data + start : "";
     const bool is_ambiguous = is_library_path(path) && !bytes_equal(text, embed_find(path));
     const char *name = lua_pushfstring(L, "@%s%s", is_ambiguous ? "./" : "", path);
-    int status = luaL_loadbufferx(L, code, text.size - start, name, "t");
+    int status = user_source_load(L, text, name);
     lua_remove(L, -2);
     return status;
 }

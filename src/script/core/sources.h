@@ -39,8 +39,11 @@ enum err sources_read(struct sources *sources, const char *path, struct bytes *o
  * specification or its last read has succeeded. */
 bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
                   bool *is_from_spec);
-/* Compiles the contents of a file and returns the status of lua_load(). Like luaL_loadfile(),
- * ignores a byte order mark and a "#!" line. Stack: [-0, +1]. Raises: out of memory. */
+/* Reads a whole file into an empty buffer, which stays empty after a failure. Errors: NOT_FOUND,
+ * TOO_LARGE, IO. */
+enum err sources_read_file(const char *path, struct buffer *out, struct errmsg *errmsg);
+/* Compiles the contents of a file with user_source_load(), and returns the status of lua_load().
+ * Stack: [-0, +1]. Raises: out of memory. */
 int sources_compile(lua_State *L, const char *path, struct bytes text);
 /* Compiles every file that has been read or specified, except in a LuaRocks tree, and discards the
  * result. Returns the first lua_load() status other than LUA_OK. Stack: [-0, +1] with the message on

@@ -5,6 +5,7 @@
 #include <string.h>
 #include <time.h>
 
+#include "lua/user_source.h"
 #include "script/core/host.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
@@ -109,17 +110,27 @@ static int text_load(lua_State *L)
     /* Lua's load distinguishes an absent environment from nil. */
     bool has_env = !lua_isnone(L, 4);
     lua_settop(L, 4);
+    /* The reader that replaces the chunk keeps this text alive, and is kept below the call. */
+    size_t size = 0;
+    const char *text = lua_type(L, 1) == LUA_TSTRING ? lua_tolstring(L, 1, &size) : nullptr;
     wrap_chunk(L);
     lua_pushliteral(L, "t");
     lua_replace(L, 3);
     if (!has_env) {
         lua_settop(L, 3);
     }
+    lua_pushvalue(L, 1);
     lua_pushvalue(L, lua_upvalueindex(1));
-    lua_insert(L, 1);
-    lua_call(L, lua_gettop(L) - 1, LUA_MULTRET);
+    lua_rotate(L, 1, 2); /* reader, Lua's load, arguments */
+    lua_call(L, lua_gettop(L) - 2, LUA_MULTRET);
     preempt_check_budget(L, 0); /* Lua's load catches the error that kills the task */
-    return lua_gettop(L);
+    /* The explanation compiles the text again without limits. After a syntax error, that repeats only
+     * work for which the task has paid. */
+    const char *message = lua_isnil(L, 2) ? lua_tostring(L, -1) : nullptr;
+    if (text != nullptr && message != nullptr && strcmp(message, "not enough memory") != 0) {
+        user_source_add_explanation(L, bytes_of(text, size));
+    }
+    return lua_gettop(L) - 1;
 }
 
 /* print(...): writes one line to the log. */

@@ -1,0 +1,159 @@
+#include "lua/user_source.h"
+
+#include <ctype.h>
+#include <lauxlib.h>
+
+#include "base/assert.h"
+#include "base/match.h"
+#include "base/user_text.h"
+
+struct bytes user_source_code(struct bytes text)
+{
+    text = user_text_skip_mark(text);
+    if (!starts_with(text, "#")) {
+        return text;
+    }
+    const uint8_t *newline = memchr(text.data, '\n', text.size);
+    const size_t line_size = newline != nullptr ? (size_t)(newline - text.data) : text.size;
+    return bytes_of(text.data + line_size, text.size - line_size);
+}
+
+/* ---- syntax errors --------------------------------------------------------------------------- */
+
+struct byte_reader {
+    struct bytes code;
+    size_t calls;
+};
+
+static const char *read_byte(lua_State *, void *ctx, size_t *size)
+{
+    struct byte_reader *reader = ctx;
+    const size_t at = reader->calls++;
+    *size = 1;
+    return at < reader->code.size ? (const char *)reader->code.data + at : nullptr;
+}
+
+/* Finds the last byte of the token at which the compiler stops. Returns false if the code compiles.
+ * Lua's message has no column, but the lexer reads exactly one byte beyond a token. */
+static bool find_syntax_error(struct bytes code, size_t *offset)
+{
+    lua_State *scratch = luaL_newstate();
+    ASSERT(scratch != nullptr);
+    struct byte_reader reader = {.code = code};
+    const int status = lua_load(scratch, read_byte, &reader, "=", "t");
+    lua_close(scratch);
+    *offset = reader.calls >= 2 ? reader.calls - 2 : 0;
+    return status == LUA_ERRSYNTAX;
+}
+
+bool user_source_explain(struct bytes code, struct errmsg *out)
+{
+    size_t offset;
+    return find_syntax_error(code, &offset) && user_text_explain(code, offset, out);
+}
+
+void user_source_add_explanation(lua_State *L, struct bytes code)
+{
+    struct errmsg explanation;
+    if (user_source_explain(code, &explanation)) {
+        lua_pushfstring(L, "; %s", explanation.text);
+        lua_concat(L, 2);
+    }
+}
+
+int user_source_load(lua_State *L, struct bytes text, const char *chunk_name)
+{
+    const struct bytes code = user_source_code(text);
+    const int status = luaL_loadbufferx(L, (const char *)code.data, code.size, chunk_name, "t");
+    if (status == LUA_ERRSYNTAX) {
+        user_source_add_explanation(L, code);
+    }
+    return status;
+}
+
+/* ---- settings -------------------------------------------------------------------------------- */
+
+/* Returns true if the byte at the offset is the point of a number from 1.000 to 999.000. */
+static bool is_thousands_point(struct bytes code, size_t offset)
+{
+    const struct bytes rest = bytes_of(code.data + offset, code.size - offset);
+    const size_t size = strlen(".000");
+    if (!starts_with(rest, ".000") || (rest.size > size && isalnum(rest.data[size]))) {
+        return false;
+    }
+    size_t start = offset;
+    while (start > 0 && isdigit(code.data[start - 1])) {
+        start--;
+    }
+    return start < offset && offset - start <= 3 && code.data[start] != '0';
+}
+
+/* Returns the line of the first such number in code that compiles, or 0. Each candidate's point is
+ * replaced with a character that Lua accepts only in a string or a comment. */
+static int find_thousands_point(struct bytes code)
+{
+    struct buffer changed = {};
+    for (size_t i = 0; i < code.size; i++) {
+        buffer_add_u8(&changed, is_thousands_point(code, i) ? '@' : code.data[i]);
+    }
+    size_t offset;
+    const bool is_found = find_syntax_error(buffer_bytes(&changed), &offset);
+    buffer_close(&changed);
+    if (!is_found) {
+        return 0;
+    }
+    int line = 1;
+    for (size_t i = 0; i < offset; i++) {
+        if (code.data[i] == '\n') {
+            line++;
+        }
+    }
+    return line;
+}
+
+int user_source_load_settings(lua_State *L, struct bytes text, const char *chunk_name)
+{
+    const int status = user_source_load(L, text, chunk_name);
+    const int line = status == LUA_OK ? find_thousands_point(user_source_code(text)) : 0;
+    if (line == 0) {
+        return status;
+    }
+    lua_pop(L, 1);
+    lua_pushfstring(L, "%s:%d: a number such as 30.000 has a decimal point; write 30000 or 30",
+                    chunk_name + 1, line);
+    return LUA_ERRSYNTAX;
+}
+
+/* __newindex(globals, name, value). Upvalue: the set of names that have been assigned. */
+static int on_new_global(lua_State *L)
+{
+    lua_pushvalue(L, 2);
+    lua_pushboolean(L, true);
+    lua_rawset(L, lua_upvalueindex(1));
+    lua_rawset(L, 1);
+    return 0;
+}
+
+/* __index(globals, name). Upvalue: as above. */
+static int on_absent_global(lua_State *L)
+{
+    lua_pushvalue(L, 2);
+    if (lua_rawget(L, lua_upvalueindex(1)) != LUA_TNIL) {
+        return 0;
+    }
+    return luaL_error(L,
+                      "undefined variable '%s'; put a string in quotes, and write true and false "
+                      "in lowercase",
+                      luaL_tolstring(L, 2, nullptr));
+}
+
+void user_source_push_strict_globals(lua_State *L)
+{
+    static const luaL_Reg metamethods[] = {
+        {"__index", on_absent_global}, {"__newindex", on_new_global}, {nullptr, nullptr}};
+    lua_newtable(L); /* globals */
+    lua_newtable(L); /* metatable */
+    lua_newtable(L); /* assigned names */
+    luaL_setfuncs(L, metamethods, 1);
+    lua_setmetatable(L, -2);
+}
