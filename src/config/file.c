@@ -11,6 +11,7 @@
 #include "base/nearest.h"
 #include "config/config.h"
 #include "config/schema.h"
+#include "lua/user_source.h"
 #include "lua/value.h"
 #include "os/read_file.h"
 
@@ -126,6 +127,13 @@ static enum err check_keys(const struct config_parser *p, const struct setting *
     lua_pushnil(p->L);
     while (lua_next(p->L, -2) != 0) {
         lua_pop(p->L, 1);
+        if (lua_isinteger(p->L, -1)) {
+            lua_pop(p->L, 1);
+            return err_format(p->errmsg, ERR_INVALID,
+                              "%s: %s has a value without a name; a number must not contain a "
+                              "comma, as in 30,000",
+                              p->file, *path != 0 ? path : "the table");
+        }
         if (lua_type(p->L, -1) != LUA_TSTRING) {
             const char *type = luaL_typename(p->L, -1);
             lua_pop(p->L, 1);
@@ -393,12 +401,11 @@ static int load_protected(lua_State *L)
     struct load_args *args = lua_touserdata(L, 1);
     value_open(L);
     lua_pushfstring(L, "@%s", args->file);
-    if (luaL_loadbufferx(L, (const char *)args->text.data, args->text.size, lua_tostring(L, -1),
-                         "t") != LUA_OK) {
+    if (user_source_load_settings(L, args->text, lua_tostring(L, -1)) != LUA_OK) {
         return lua_error(L);
     }
-    lua_newtable(L);
-    lua_setupvalue(L, -2, 1); /* Empty _ENV. */
+    user_source_push_strict_globals(L);
+    lua_setupvalue(L, -2, 1); /* _ENV */
     lua_sethook(L, on_instruction_limit, LUA_MASKCOUNT, INSTRUCTIONS_MAX);
     lua_call(L, 0, 1);
     lua_sethook(L, NULL, 0, 0);
@@ -416,16 +423,32 @@ static int load_protected(lua_State *L)
     return 0;
 }
 
+/* Appends a Lua error without the token or the name that it quotes, if that is long enough to be a
+ * secret. An unquoted or unterminated secret is a likely cause of the error. */
+static void add_without_secret(const char *message, struct buffer *out)
+{
+    const char *near = strstr(message, " near '");
+    const char *open = strchr(near != NULL ? near : message, '\'');
+    const char *close = strrchr(message, '\'');
+    if (open == NULL || close - open <= CONFIG_SECRET_BYTES_MIN) {
+        buffer_add_format(out, "%s", message);
+    } else {
+        buffer_add_format(out, "%.*s'...%s", (int)(open - message), message, close);
+    }
+}
+
 /* Formats a Lua error, adding the file name if it is missing. */
 static enum err format_lua_error(const char *path, const char *message, struct errmsg *errmsg)
 {
     if (message == NULL) {
         message = "the file raised a non-string error";
     }
-    if (strncmp(message, path, strlen(path)) == 0) {
-        return err_format(errmsg, ERR_INVALID, "%s", message);
-    }
-    return err_format(errmsg, ERR_INVALID, "%s: %s", path, message);
+    const bool has_path = strncmp(message, path, strlen(path)) == 0;
+    struct buffer text = {0};
+    add_without_secret(has_path ? message + strlen(path) : message, &text);
+    err_format(errmsg, ERR_INVALID, "%s%s%s", path, has_path ? "" : ": ", buffer_text(&text));
+    buffer_close(&text);
+    return ERR_INVALID;
 }
 
 static enum err load_text(struct load_args *args)

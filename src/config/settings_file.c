@@ -11,6 +11,7 @@
 #include "base/assert.h"
 #include "config/schema.h"
 #include "lua/embed.h"
+#include "lua/user_source.h"
 #include "lua/value.h"
 #include "os/process/bounded_call.h"
 #include "script/core/bundled.h"
@@ -35,6 +36,20 @@ static int is_special_file(lua_State *L)
     return 1;
 }
 
+/* Takes the text of a file, its chunk name and its environment. Returns its main function, or raises
+ * the syntax error. [-3, +1, e] */
+static int compile_file(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    if (user_source_load_settings(L, bytes_of(text, size), luaL_checkstring(L, 2)) != LUA_OK) {
+        return lua_error(L);
+    }
+    lua_pushvalue(L, 3);
+    lua_setupvalue(L, -2, 1);
+    return 1;
+}
+
 /* Takes the path and a list for the paths that are read. Returns the encoded settings, and whether
  * they are empty. [-2, +2, e] */
 static int evaluate_protected(lua_State *L)
@@ -47,9 +62,11 @@ static int evaluate_protected(lua_State *L)
     if (luaL_loadbuffer(L, (const char *)sandbox.data, sandbox.size, "=" SANDBOX) != LUA_OK) {
         return lua_error(L);
     }
-    /* The chunk takes is_special_file, and returns the function that evaluates a file. */
+    /* The chunk takes these three values, and returns the function that evaluates a file. */
     lua_pushcfunction(L, is_special_file);
-    lua_call(L, 1, 1);
+    lua_pushcfunction(L, compile_file);
+    user_source_push_strict_globals(L);
+    lua_call(L, 3, 1);
     lua_insert(L, 1);  /* function, path, paths */
     lua_call(L, 2, 2); /* settings, is_empty */
     struct errmsg errmsg = {""};

@@ -1,6 +1,7 @@
 -- The environment of an app's settings file. It has no effects, and can load only the Lua files in
 -- and below the parent of its directory. src/config/settings_file.c limits its time and memory.
-local is_special_file = ... ---@type fun(path: string): boolean
+---@type fun(path: string): boolean, (fun(text: string, name: string, environment: table): function), table
+local is_special_file, compile_file, strict_globals = ...
 
 local FILE_BYTES_MAX = 1 << 20
 
@@ -54,10 +55,7 @@ local function run_file(evaluation, path, environment)
   if #running > 0 and is_special_file(path) then
     raise("cannot load %s: not a regular file", path)
   end
-  local chunk, syntax_error = load(read(path), "@" .. path, "t", environment)
-  if not chunk then
-    error(syntax_error, 0)
-  end
+  local chunk = compile_file(read(path), "@" .. path, environment)
   table.insert(running, path)
   local ok, result = pcall(chunk)
   table.remove(running)
@@ -95,7 +93,7 @@ end
 
 -- The libraries are copies. Otherwise, a file could replace the functions that resolve() relies on.
 local function build_globals()
-  local globals = {}
+  local globals = strict_globals
   for name in FUNCTIONS:gmatch "%S+" do
     globals[name] = _G[name]
   end

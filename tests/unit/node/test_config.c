@@ -211,7 +211,7 @@ static void type_error_names_expected_type(void **state)
     assert_error_equals("return {" MINIMUM ", election_ms={150}}",
                         "node.lua: election_ms has 1 elements; it must have between 2 and 2");
     assert_error_equals("return {" MINIMUM ", [7]=1}",
-                        "node.lua: the table has a key of type number; keys must be strings");
+                        "node.lua: the table has a value without a name");
     assert_error_contains("return {" MINIMUM
                           ", apps={{name='w', script='w', config={f=function() end}}}}",
                           "apps[1].config");

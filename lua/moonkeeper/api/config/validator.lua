@@ -20,6 +20,9 @@ local tree = require "moonkeeper.api.config.tree"
 
 local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
 
+-- Lua reads `timeout_ms = 30,000` as the setting 30, followed by the list element 0.
+local UNNAMED_VALUE = "has a value without a name; a number must not contain a comma, as in 30,000"
+
 local validator = {}
 
 local may_lack_secret = setmetatable({}, { __mode = "k" }) -- set of validated tables
@@ -33,6 +36,11 @@ end
 
 local function fail(path, text, ...)
   error(("config: %s " .. text):format(path, ...), 0)
+end
+
+-- `key` is from tree.list_key_names().
+local function is_unnamed_number(values, key)
+  return values[key] == nil and type(values[tonumber(key)]) == "number"
 end
 
 -- One check for each attribute of a rule. check_value() calls them, and those for tables call it
@@ -213,7 +221,10 @@ end
 local function reject_invalid_keys(prefix, values, schema, known, errors)
   local suggested = {}
   for _, key in ipairs(tree.list_key_names(values)) do
-    if not schema[key] then
+    if is_unnamed_number(values, key) then
+      local path = prefix == "" and "the table" or prefix:sub(1, -2)
+      errors[#errors + 1] = ("config: %s %s"):format(path, UNNAMED_VALUE)
+    elseif not schema[key] then
       local public = list_public_keys(known)
       local hint = names.nearest(key, public)
       if hint then
@@ -311,7 +322,9 @@ end
 function checks.values(path, map, rule, errors)
   for _, key in ipairs(tree.list_key_names(map)) do
     -- The keys have been converted to strings, so the lookup fails for a key of another type.
-    if map[key] == nil then
+    if is_unnamed_number(map, key) then
+      fail(path, UNNAMED_VALUE)
+    elseif map[key] == nil then
       fail(path, "must have string keys, got %s", key)
     end
     collect_errors(path .. "." .. key, map, key, rule, errors)
