@@ -26,7 +26,7 @@ local function select_template(templates, path)
 end
 
 local function decode_json(text)
-  local value, message = cli.json(text)
+  local value, message = cli.json(text, { rounds_integers = true }) -- as on a node
   if not message then
     return cli.decode(value)
   end
@@ -88,7 +88,7 @@ local function render(args, flags)
   if cli.output == "json" then
     return cli.print { destination = spec.destination, text = text }
   end
-  io.write(text) -- luacheck: ignore 143 (the client has all of io)
+  cli.write_data(text)
 end
 
 return {

@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/user_text.h"
 #include "wire/writer.h"
 
 /* An object key as encoded in the output. */
@@ -28,6 +29,18 @@ static bool fail_with(struct json_parser *p, enum err err, const char *reason)
     }
     p->err = err_format(p->errmsg, err, "JSON, line %zu, column %zu: %s", line, column, reason);
     return false;
+}
+
+/* Records a syntax error, and names the character or the encoding that has caused it. */
+static bool fail_syntax(struct json_parser *p, const char *reason)
+{
+    const struct bytes text = bytes_of(p->start, (size_t)(p->end - p->start));
+    struct errmsg cause, message;
+    if (!user_text_explain(text, (size_t)(p->at - p->start), &cause)) {
+        return fail_with(p, ERR_INVALID, reason);
+    }
+    err_format(&message, ERR_INVALID, "%s; %s", reason, cause.text);
+    return fail_with(p, ERR_INVALID, message.text);
 }
 
 static bool fail(struct json_parser *p, const char *reason)
@@ -108,18 +121,18 @@ static bool parse_number(struct json_parser *p)
     const uint8_t *first = p->at;
     take(p, '-');
     if (!take(p, '0') && !take_digits(p)) {
-        return fail(p, "value expected");
+        return fail_syntax(p, "value expected");
     }
     const uint8_t *integer_end = p->at;
     if (take(p, '.') && !take_digits(p)) {
-        return fail(p, "digit expected");
+        return fail_syntax(p, "digit expected");
     }
     if (take(p, 'e') || take(p, 'E')) {
         if (!take(p, '+')) {
             take(p, '-');
         }
         if (!take_digits(p)) {
-            return fail(p, "digit expected");
+            return fail_syntax(p, "digit expected");
         }
     }
     struct bytes text = bytes_of(first, (size_t)(p->at - first));
@@ -127,6 +140,11 @@ static bool parse_number(struct json_parser *p)
     if (p->at == integer_end && to_integer(text, &integer)) {
         write_i64(p->out, integer);
         return true;
+    }
+    if (p->at == integer_end && p->has_exact_integers) {
+        p->at = first;
+        return fail(p, "the integer is outside the signed 64-bit range, and cannot be stored "
+                       "exactly; put it in quotes");
     }
     buffer_clear(&p->scratch);
     buffer_add_bytes(&p->scratch, text);
@@ -187,7 +205,7 @@ static bool parse_code_point(struct json_parser *p)
 {
     uint32_t code, low;
     if (!take_hex4(p, &code)) {
-        return fail(p, "hexadecimal digit expected");
+        return fail_syntax(p, "hexadecimal digit expected");
     }
     const uint8_t *after = p->at;
     if ((code & SURROGATE_MASK) == SURROGATE_HIGH && take_word(p, "\\u") && take_hex4(p, &low) &&
@@ -237,7 +255,7 @@ static bool end_key(struct json_parser *p, size_t offset)
     }
     p->expected = JSON_EXPECT_VALUE;
     skip_space(p);
-    return take(p, ':') || fail(p, "':' expected");
+    return take(p, ':') || fail_syntax(p, "':' expected");
 }
 
 static bool end_string(struct json_parser *p, struct bytes text)
@@ -246,7 +264,8 @@ static bool end_string(struct json_parser *p, struct bytes text)
         return fail(p, "string is not valid UTF-8");
     }
     if (!take(p, '"')) {
-        return fail(p, p->at == p->end ? "unterminated string" : "control character in a string");
+        return fail_syntax(p, p->at == p->end ? "unterminated string"
+                                              : "control character in a string");
     }
     size_t offset = p->out->size;
     write_str(p->out, text);
@@ -371,7 +390,7 @@ static bool parse_separator(struct json_parser *p)
 {
     if (p->depth == 0) {
         p->expected = JSON_EXPECT_NOTHING;
-        return p->at == p->end || fail(p, "end of file expected");
+        return p->at == p->end || fail_syntax(p, "end of file expected");
     }
     struct json_container *c = &p->open[p->depth - 1];
     c->count++;
@@ -380,7 +399,7 @@ static bool parse_separator(struct json_parser *p)
         return true;
     }
     if (!take(p, c->is_object ? '}' : ']')) {
-        return fail(p, c->is_object ? "',' or '}' expected" : "',' or ']' expected");
+        return fail_syntax(p, c->is_object ? "',' or '}' expected" : "',' or ']' expected");
     }
     return end_container(p);
 }
@@ -416,13 +435,15 @@ static bool parse_token(struct json_parser *p)
     }
     skip_space(p);
     if (p->expected == JSON_EXPECT_KEY) {
-        return take(p, '"') ? begin_string(p, JSON_EXPECT_REST_OF_KEY) : fail(p, "string expected");
+        return take(p, '"') ? begin_string(p, JSON_EXPECT_REST_OF_KEY)
+                            : fail_syntax(p, "string expected");
     }
     return p->expected == JSON_EXPECT_VALUE ? begin_value(p) : parse_separator(p);
 }
 
 void json_parser_init(struct json_parser *p, struct bytes text, struct buffer *out)
 {
+    text = user_text_skip_mark(text); /* RFC 8259 §8.1 */
     const uint8_t *start = text.size > 0 ? text.data : (const uint8_t *)"";
     *p = (struct json_parser){.values_max = INT32_MAX,
                               .containers_max = SIZE_MAX,
@@ -457,14 +478,21 @@ enum err json_parser_step(struct json_parser *p, size_t input_bytes, bool *is_do
 
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg)
 {
-    if (text.size > JSON_BYTES_MAX) {
+    return json_to_msgpack_with(text, (struct json_options){}, out, errmsg);
+}
+
+enum err json_to_msgpack_with(struct bytes text, struct json_options options, struct buffer *out,
+                              struct errmsg *errmsg)
+{
+    if (text.size > JSON_BYTES_MAX && !options.has_any_size) {
         return err_format(errmsg, ERR_TOO_LARGE,
                           "JSON text is too large (%zu bytes): the limit is %d", text.size,
                           (int)JSON_BYTES_MAX);
     }
     struct json_parser p;
     json_parser_init(&p, text, out);
-    p.containers_max = JSON_CONTAINERS_MAX;
+    p.containers_max = options.has_any_size ? SIZE_MAX : JSON_CONTAINERS_MAX;
+    p.has_exact_integers = options.has_exact_integers;
     size_t initial_size = out->size;
     for (bool is_done = false; !is_done;) {
         if (json_parser_step(&p, SIZE_MAX, &is_done, errmsg) != ERR_OK) {

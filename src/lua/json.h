@@ -3,7 +3,7 @@
  * Integers in the range of int64_t are exact; larger integers are decoded as floats. Floats keep
  * their type and value through a round trip (1.0 is written as 1.0). null maps to nil. The decoder
  * requires UTF-8 (RFC 8259), replaces an unpaired surrogate escape with U+FFFD, and rejects
- * duplicate keys. */
+ * duplicate keys. It ignores a byte order mark. */
 #ifndef MK_LUA_JSON_H
 #define MK_LUA_JSON_H
 
@@ -24,11 +24,20 @@ enum {
  * TOO_LARGE, with the line and column in errmsg. */
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg);
 
+struct json_options {
+    bool has_any_size;       /* JSON_BYTES_MAX and JSON_CONTAINERS_MAX do not apply. */
+    bool has_exact_integers; /* An integer that would become a float is an error. */
+};
+
+enum err json_to_msgpack_with(struct bytes text, struct json_options options, struct buffer *out,
+                              struct errmsg *errmsg);
+
 /* Performs json_to_msgpack() in steps, without its limits on the size of the document. */
 struct json_parser {
     /* Limits that the caller may lower before the first step. */
     size_t values_max, containers_max;
     uint32_t checked_keys_max; /* Larger objects are not checked for duplicate keys. */
+    bool has_exact_integers;   /* See struct json_options. */
 
     /* Private. */
     const uint8_t *start, *at, *end;

@@ -147,29 +147,29 @@ static int core_binary(lua_State *L)
     return 1;
 }
 
-/* Like json_to_msgpack(), without its limits on the size of the document. */
-static enum err parse_large_json(struct bytes text, struct buffer *out, struct errmsg *errmsg)
+static bool has_option(lua_State *L, int index, const char *name)
 {
-    struct json_parser parser;
-    json_parser_init(&parser, text, out);
-    enum err e = ERR_OK;
-    bool is_done = false;
-    while (e == ERR_OK && !is_done) {
-        e = json_parser_step(&parser, SIZE_MAX, &is_done, errmsg);
+    if (lua_isnoneornil(L, index)) {
+        return false;
     }
-    json_parser_close(&parser);
-    return e;
+    lua_getfield(L, index, name);
+    const bool is_set = lua_toboolean(L, -1);
+    lua_pop(L, 1);
+    return is_set;
 }
 
-/* json(text, is_large?) -> value | nil, message. If is_large, the text may have any size. */
+/* json(text, { any_size?, rounds_integers? }?) -> value | nil, message. Without rounds_integers, an
+ * integer that cannot be represented exactly is an error. */
 static int core_json(lua_State *L)
 {
     struct errmsg errmsg = {""};
     struct bytes text = check_bytes(L, 1);
-    const bool is_large = lua_toboolean(L, 2);
+    const struct json_options options = {
+        .has_any_size = has_option(L, 2, "any_size"),
+        .has_exact_integers = !has_option(L, 2, "rounds_integers"),
+    };
     struct buffer *value = value_buffer_push(L);
-    const enum err e =
-        is_large ? parse_large_json(text, value, &errmsg) : json_to_msgpack(text, value, &errmsg);
+    const enum err e = json_to_msgpack_with(text, options, value, &errmsg);
     if (e != ERR_OK) {
         lua_pushnil(L);
         lua_pushstring(L, errmsg.text);

@@ -13,7 +13,6 @@ local mk = require "moonkeeper"
 local DEPTH_MAX = 21
 local NON_FINITE = { nan = 0 / 0, inf = math.huge, ["-inf"] = -math.huge }
 local ARRAY = getmetatable(mk.array {})
-local ANY_SIZE <const> = true -- lifts the size limit of cli.json()
 local INDENT = "  "
 -- Indentation can make a value 45 times as large, so one with a longer encoding gets a single line.
 local INDENTED_BYTES_MAX = 64 << 10
@@ -185,7 +184,7 @@ end
 
 -- Returns the values by key. Exits if the text is invalid. `name` identifies the file in errors.
 function file.parse(text, name)
-  local document, message = cli.json(text, ANY_SIZE)
+  local document, message = cli.json(text, { any_size = true })
   if message then
     reject(name, message)
   end
