@@ -12,6 +12,7 @@
 -- given as a path, such as "config.jobs.backup", or as a list of keys. The resolved strings count
 -- as secrets, and are remembered so that they can be concealed in replies.
 local names = require "moonkeeper.util.names"
+local user_text = require "moonkeeper.util.user_text"
 
 local FIELDS = {
   from_file = "string",
@@ -24,7 +25,7 @@ local CONVERTERS = {
   string = tostring,
   number = tonumber,
   boolean = function(s)
-    return BOOLEANS[s]
+    return BOOLEANS[s:match "^%s*(%a+)%s*$"] -- Like tonumber, ignores white space.
   end,
 }
 -- By type, the value that substitute() makes up. For a string, it uses "<SOURCE>".
@@ -107,8 +108,8 @@ local function nil_if_empty(map)
   return map
 end
 
--- Returns the referenced text, or nil if the file or environment variable does not exist. The final
--- newline of a file is removed.
+-- Returns the referenced text, or nil if the file or environment variable does not exist. A file can be
+-- a binary key, so it loses only a byte order mark and its final newline.
 local function read_text(reference, path, read_file)
   if reference.from_env then
     return os.getenv(reference.from_env)
@@ -117,7 +118,13 @@ local function read_text(reference, path, read_file)
   if not text and err.code ~= "not_found" then
     raise(path, "cannot read %s", err.message)
   end
-  return text and text:gsub("\r?\n$", "")
+  if not text then
+    return nil
+  end
+  if user_text.has_utf16_mark(text) then
+    raise(path, "the %s must be UTF-8, not UTF-16", describe_source(reference))
+  end
+  return (user_text.skip_mark(text):gsub("\r?\n$", ""))
 end
 
 local function convert(reference, path, text)
