@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/user_text.h"
 
 void coverage_close(struct coverage *c)
 {
@@ -80,7 +81,7 @@ struct coverage_file *coverage_find(const struct coverage *c, struct bytes text,
 {
     struct coverage_file *file, *found = NULL;
     SLIST_FOREACH (file, &c->files, link) {
-        if (!bytes_equal(slice_bytes(file->text), text)) {
+        if (!bytes_equal(user_text_skip_mark(slice_bytes(file->text)), user_text_skip_mark(text))) {
             continue;
         }
         if (strcmp(base_name(file->path), base_name(name)) == 0) {

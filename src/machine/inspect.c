@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <string.h>
 
+#include "base/user_text.h"
 #include "machine/maintenance.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -108,7 +109,7 @@ bool machines_source_has_command(struct bytes source, const char *name)
     struct machines *m = machine_host_new(&(struct machines_options){.state = NULL}, &errmsg);
     struct machine *machine;
     bool is_found = false;
-    if (m != NULL && machine_load(m, source, &machine, &errmsg) == ERR_OK) {
+    if (m != NULL && machine_load(m, user_text_skip_mark(source), &machine, &errmsg) == ERR_OK) {
         is_found = has_command(m, machine, bytes_of_string(name));
         machine_unload(m, machine);
     }
@@ -127,7 +128,7 @@ static enum err write_status(struct machines *m, const struct machine *machine,
                              const struct machine_query *query, struct buffer *result,
                              struct errmsg *errmsg)
 {
-    const struct bytes source = string_argument(query, "source");
+    const struct bytes source = user_text_skip_mark(string_argument(query, "source"));
     const struct bytes command = string_argument(query, "command");
     struct comparison c = {.installed = machine};
     enum err e = source.size > 0 ? compare_source(m, source, &c, errmsg) : ERR_OK;

@@ -182,14 +182,48 @@ static const struct machine *find_source(const struct machines *m, struct bytes 
     return NULL;
 }
 
+/* Appends the text with LF in place of CRLF. */
+static void add_with_line_feeds(struct bytes text, struct buffer *out)
+{
+    for (size_t i = 0; i < text.size; i++) {
+        if (text.data[i] != '\r' || i + 1 == text.size || text.data[i + 1] != '\n') {
+            buffer_add_u8(out, text.data[i]);
+        }
+    }
+}
+
+static bool has_stored_lines(const struct machines *m, const char *name, struct bytes source)
+{
+    struct buffer key = {0}, stored_lines = {0}, lines = {0};
+    struct bytes stored = {0};
+    machine_source_key(&key, name);
+    const bool is_stored = state_get(m->state, buffer_bytes(&key), &stored);
+    add_with_line_feeds(stored, &stored_lines);
+    add_with_line_feeds(source, &lines);
+    const bool is_equal =
+        is_stored && bytes_equal(buffer_bytes(&stored_lines), buffer_bytes(&lines));
+    buffer_close(&key);
+    buffer_close(&stored_lines);
+    buffer_close(&lines);
+    return is_equal;
+}
+
 enum err machines_check_proposal(const struct machines *m, struct bytes source,
                                  struct errmsg *errmsg)
 {
     if (find_source(m, source) != NULL) {
         return ERR_OK;
     }
-    struct machine_info unused;
-    return machines_check(source, &unused, errmsg);
+    struct machine_info info;
+    const enum err e = machines_check(source, &info, errmsg);
+    if (e != ERR_OK || !has_stored_lines(m, info.name, source)) {
+        return e;
+    }
+    /* machines_install() would reject the entry too, but the text of its error is replicated. */
+    return err_format(errmsg, ERR_CONFLICT,
+                      "version %llu of state machine %s is already installed with different "
+                      "source; only the line ends differ, so convert them between CRLF and LF",
+                      (unsigned long long)info.version, info.name);
 }
 
 /* Installs machine. If `installed` is not NULL, it is the version to replace. Takes ownership of

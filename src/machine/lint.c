@@ -9,6 +9,7 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "base/user_text.h"
 #include "machine/internal.h"
 #include "machine/sandbox/freeze.h"
 
@@ -328,7 +329,7 @@ enum err machines_lint(struct bytes source, struct machine_info *info, struct er
         return e;
     }
     struct lint *lint = NEW(struct lint);
-    lint->source = source;
+    lint->source = user_text_skip_mark(source);
     lint->machines = machine_host_new(&(struct machines_options){.state = NULL}, errmsg);
     e = lint->machines != NULL ? run_lint(lint, errmsg) : ERR_IO;
     machines_free(lint->machines);

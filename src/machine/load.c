@@ -7,7 +7,9 @@
 #include "auth/permissions.h"
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/user_text.h"
 #include "lua/compile.h"
+#include "lua/user_source.h"
 #include "machine/internal.h"
 #include "machine/sandbox/bytecode.h"
 #include "machine/sandbox/freeze.h"
@@ -384,12 +386,19 @@ enum err machines_check(struct bytes source, struct machine_info *out, struct er
     if (m == NULL) {
         return ERR_IO;
     }
+    source = user_text_skip_mark(source);
     struct machine *machine = NULL;
-    enum err e = machine_load(m, source, &machine, errmsg);
+    struct errmsg reason = {""}, cause;
+    enum err e = machine_load(m, source, &machine, &reason);
     if (e == ERR_OK) {
         ASSERT(machine != NULL);
         *out = machine->info;
         machine_unload(m, machine);
+    } else if (e == ERR_INVALID && user_source_explain(source, &cause)) {
+        /* The errors of machine_load() are replicated, so they must not depend on the release. */
+        err_format(errmsg, e, "%s; %s", reason.text, cause.text);
+    } else {
+        err_format(errmsg, e, "%s", reason.text);
     }
     machines_free(m);
     return e;

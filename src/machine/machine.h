@@ -84,11 +84,12 @@ struct machine_info {
     uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Validates source. Does not access the state. Errors: ERR_INVALID (errmsg has the reason and
- * line), ERR_TOO_LARGE. */
+/* Validates source, ignoring a byte order mark. Does not access the state. Errors: ERR_INVALID
+ * (errmsg has the reason and line), ERR_TOO_LARGE. */
 enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
-/* Like machines_check(), but does not compile source that is already installed. */
+/* Like machines_check(), but does not compile source that is already installed. Returns
+ * ERR_CONFLICT if only its line ends differ from the installed source. */
 enum err machines_check_proposal(const struct machines *m, struct bytes source,
                                  struct errmsg *errmsg);
 

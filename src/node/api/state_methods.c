@@ -1,4 +1,5 @@
 /* Methods that change or read the replicated state. */
+#include "base/user_text.h"
 #include "node/api/audit.h"
 #include "node/api/handlers.h"
 #include "node/apply/fence_check.h"
@@ -326,7 +327,8 @@ void method_changes(const struct call *c, struct params *p)
 
 void method_load(const struct call *c, struct params *p)
 {
-    struct bytes source = params_text(p, MACHINE_SOURCE_BYTES_MAX);
+    /* The mark must not enter the log, because applying the entry does not skip it. */
+    struct bytes source = user_text_skip_mark(params_text(p, MACHINE_SOURCE_BYTES_MAX));
     struct options o = params_options(p, &load_options);
     if (!params_end(p) || o.error != NULL) {
         call_reject_params(c, o.error);

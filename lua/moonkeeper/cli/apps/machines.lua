@@ -176,13 +176,24 @@ function machines.note_unmatched_filters(filters, files)
   end
 end
 
-local function fail_changed_source(path, name, version)
+-- Returns true if the source has this hash with either kind of line end.
+local function has_same_lines(source, hash)
+  for _, line_end in ipairs { "\n", "\r\n" } do
+    local _, _, _, converted_hash = cli.lint_machine((source:gsub("\r?\n", line_end)))
+    if converted_hash == hash then
+      return true
+    end
+  end
+  return false
+end
+
+local function fail_changed_source(path, source, installed)
   local format = "%s: version %d of state machine %s is already installed with different source"
-  cli.fail(
-    "rejected",
-    format:format(path, version, name),
-    "Increment the version of the state machine"
-  )
+  local hint = "Increment the version of the state machine"
+  if has_same_lines(source, installed.hash) then
+    hint = "Only the line ends differ. Convert them between CRLF and LF"
+  end
+  cli.fail("rejected", format:format(path, installed.version, installed.name), hint)
 end
 
 --- Compares an app's files with the installed state machines. Returns two lists: { name, from, to }
@@ -198,7 +209,7 @@ function machines.compare(files, is_current)
       local _, name, version, hash = cli.lint_machine(files[path])
       local installed = cli.find_named(cli.call "machines", name)
       if installed and installed.version == version and installed.hash ~= hash then
-        fail_changed_source(path, name, version)
+        fail_changed_source(path, files[path], installed)
       end
       local installed_version = installed and installed.version
       local is_newer = installed and installed.version > version
