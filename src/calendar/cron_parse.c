@@ -7,12 +7,14 @@
 #include <strings.h>
 
 #include "base/nearest.h"
+#include "base/user_text.h"
 #include "calendar/civil.h"
 #include "calendar/cron.h"
 
 enum { FIELDS = 5, TEXT_MAX = 256, WEEKS_MAX = 5, INTERVAL_DAYS_MAX = 3650 };
-#define SPACE " \t\r\n"
-#define EVERY "@every"
+#define SPACE        " \t\r\n"
+#define EVERY        "@every"
+#define COMMAND_HINT "a command does not belong in the schedule; put it in the job's argv"
 
 struct field {
     const char *name;
@@ -298,7 +300,13 @@ static enum err parse_interval(const char *whole, struct cron *out, struct errms
         /* A huge count is clamped so that it cannot overflow but still fails the check below. */
         interval_s += (count > max_s ? max_s + 1 : count) * find_unit_s(*unit);
         at = unit + 1;
-    } while (*at != 0);
+    } while (*at != 0 && strchr(SPACE, *at) == NULL);
+    if (*at != 0) {
+        at += strspn(at, SPACE);
+        return err_format(errmsg, ERR_INVALID, "cron expression '%s': %s", whole,
+                          isdigit((unsigned char)*at) ? "write the interval without spaces"
+                                                      : COMMAND_HINT);
+    }
     if (interval_s == 0 || interval_s % 60 != 0 || interval_s > max_s) {
         return err_format(errmsg, ERR_INVALID,
                           "cron expression '%s': the interval must be a whole number of minutes, "
@@ -310,6 +318,11 @@ static enum err parse_interval(const char *whole, struct cron *out, struct errms
 }
 
 /* ---- whole expression ------------------------------------------------------------------------ */
+
+static bool has_first_word(const char *text, const char *word)
+{
+    return strcspn(text, SPACE) == strlen(word) && strncasecmp(text, word, strlen(word)) == 0;
+}
 
 /* Expands an alias such as "@daily". Leaves other text unchanged. */
 static enum err expand_alias(const char **text, struct errmsg *errmsg)
@@ -324,11 +337,15 @@ static enum err expand_alias(const char **text, struct errmsg *errmsg)
             *text = aliases[i].text;
             return ERR_OK;
         }
+        if (has_first_word(whole, names[i])) {
+            return err_format(errmsg, ERR_INVALID, "cron expression '%s': " COMMAND_HINT, whole);
+        }
     }
-    if (strcasecmp(whole, "@reboot") == 0) {
-        return err_format(
-            errmsg, ERR_INVALID,
-            "cron expression '%s': not supported; put startup code in the script itself", whole);
+    if (has_first_word(whole, "@reboot")) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cron expression '%s': not supported; to keep a program running, make "
+                          "it a worker of bundled:worker",
+                          whole);
     }
     const char *nearest = nearest_name(whole, names, ALIASES);
     if (nearest != NULL) {
@@ -341,19 +358,41 @@ static enum err expand_alias(const char **text, struct errmsg *errmsg)
                       whole);
 }
 
-/* Splits text in place. Returns the word count, which may exceed FIELDS. */
-static unsigned split(char *text, char *words[FIELDS])
+/* Splits text in place, and keeps one word beyond the fields. Returns the number of all words. */
+static unsigned split(char *text, char *words[FIELDS + 1])
 {
     unsigned count = 0;
     char *rest = NULL;
     for (char *word = strtok_r(text, SPACE, &rest); word != NULL;
          word = strtok_r(NULL, SPACE, &rest)) {
-        if (count < FIELDS) {
+        if (count <= FIELDS) {
             words[count] = word;
         }
         count++;
     }
     return count;
+}
+
+/* Returns true if the word could be the last field of an expression that begins with seconds. */
+static bool is_like_field(const char *word)
+{
+    struct parse p = {.whole = word, .field = &fields[WEEKDAY], .at = word};
+    uint64_t set;
+    return strchr("0123456789*?", *word) != NULL || parse_field(&p, &set) == ERR_OK;
+}
+
+/* Returns the likely cause of more than FIELDS words as the end of a message, or "". */
+static const char *explain_extra_words(char *words[FIELDS + 1], unsigned count)
+{
+    for (unsigned i = 0; i < FIELDS; i++) {
+        if (words[i][strlen(words[i]) - 1] == ',' || words[i + 1][0] == ',') {
+            return "; remove the space next to the comma";
+        }
+    }
+    if (!is_like_field(words[FIELDS])) {
+        return "; " COMMAND_HINT;
+    }
+    return count == FIELDS + 1 ? " (seconds are not supported)" : "";
 }
 
 /* Returns true if the expression selects any day. The years 2000 to 2027 suffice, because they
@@ -418,12 +457,27 @@ static bool trim(const char *text, char out[TEXT_MAX])
     return true;
 }
 
+/* Names the first character that is not ASCII, because it may look like a space or a hyphen. */
+static bool explain_foreign_character(const char *text, struct errmsg *out)
+{
+    for (size_t i = 0; text[i] != 0; i++) {
+        if (!isascii(text[i])) {
+            return user_text_explain(bytes_of_string(text), i, out);
+        }
+    }
+    return false;
+}
+
 enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg)
 {
-    char whole[TEXT_MAX], copy[TEXT_MAX], *words[FIELDS];
+    char whole[TEXT_MAX], copy[TEXT_MAX], *words[FIELDS + 1];
     if (!trim(text, whole)) {
         return err_format(errmsg, ERR_INVALID, "cron expression: longer than %d characters",
                           TEXT_MAX - 1);
+    }
+    struct errmsg cause;
+    if (explain_foreign_character(whole, &cause)) {
+        return err_format(errmsg, ERR_INVALID, "cron expression '%s': %s", whole, cause.text);
     }
     if (strncasecmp(whole, EVERY, strlen(EVERY)) == 0) {
         return parse_interval(whole, out, errmsg);
@@ -440,7 +494,7 @@ enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg)
                           "cron expression '%s': found %u field%s, expected 5: minute, hour, day "
                           "of month, month, day of week%s",
                           whole, count, count == 1 ? "" : "s",
-                          count == FIELDS + 1 ? " (seconds are not supported)" : "");
+                          count > FIELDS ? explain_extra_words(words, count) : "");
     }
     struct parse p = {.whole = whole, .errmsg = errmsg};
     return parse_fields(&p, words, out);

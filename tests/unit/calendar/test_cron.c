@@ -207,7 +207,17 @@ static void errors_report_field_and_cause(void **state)
     expect_error("0 0 31 feb,apr,jun *", "day of month: '31' never occurs in month 'feb,apr,jun'");
     expect_error("0 0 30,31 2 */2", "never occurs");
     expect_error("@hourli", "did you mean @hourly");
-    expect_error("@reboot", "not supported; put startup code");
+    expect_error("@reboot", "not supported; to keep a program running, make it a worker");
+    expect_error("@reboot start-db", "make it a worker");
+    expect_error("30 2 * * * /usr/bin/backup", "a command does not belong in the schedule");
+    expect_error("30 2 * * * root monitor --all", "a command does not belong in the schedule");
+    expect_error("@daily backup", "a command does not belong in the schedule");
+    expect_error("@every 5m backup", "a command does not belong in the schedule");
+    expect_error("@every 1h 30m", "without spaces");
+    expect_error("0 0 8 * * mon-fri", "seconds are not supported");
+    expect_error("0 8 * * mon, wed", "remove the space next to the comma");
+    expect_error("30\u00a02 * * *", "U+00A0 (no-break space)");
+    expect_error("0 8 * * 1\u20135", "U+2013 (typographic dash)");
     expect_error("@sometimes", "use @hourly");
     expect_error("*/90 * * * *", "for a longer interval, write @every 90m");
     expect_error("0 */36 * * *", "for a longer interval, write @every 36h");
