@@ -267,9 +267,9 @@ static int report_outcome(const struct run *r, const char *program)
     }
     if (end->kind == SUPERVISOR_FAILED) {
         struct errmsg errmsg = {""};
-        supervisor_failure(end, program, NULL, &errmsg);
+        const enum err e = supervisor_failure(end, program, NULL, &errmsg);
         report_failure(hold, ERR_NOT_FOUND, errmsg.text);
-        return end->errnum == ENOENT ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
+        return e == ERR_NOT_FOUND ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
     }
     return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
 }

@@ -24,6 +24,9 @@ static const char *find_search_path(char **environment)
 static void exec_file(const char *file, const char *const *argv, char **environment)
 {
     execvpe(file, (char *const *)(uintptr_t)argv, environment);
+    if (errno == ENOENT) {
+        errno = access(file, F_OK) == 0 ? EXEC_NO_INTERPRETER : ENOENT;
+    }
 }
 
 void exec_program(const char *const *argv, char **environment)
@@ -49,8 +52,8 @@ void exec_program(const char *const *argv, char **environment)
             struct stat info;
             if (stat(file, &info) == 0 && !S_ISDIR(info.st_mode)) {
                 exec_file(file, argv, environment);
-                if (errno == EACCES) {
-                    result = EACCES; /* A later directory may have an executable file. */
+                if (errno == EACCES || errno == EXEC_NO_INTERPRETER) {
+                    result = errno; /* A later directory may have an executable file. */
                 } else if (errno != ENOENT) {
                     return;
                 }

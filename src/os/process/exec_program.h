@@ -2,6 +2,11 @@
 #ifndef MK_OS_PROCESS_EXEC_PROGRAM_H
 #define MK_OS_PROCESS_EXEC_PROGRAM_H
 
+#include <errno.h>
+
+/* The errno for a program that exists, but whose interpreter does not. execve() reports ENOENT. */
+enum { EXEC_NO_INTERPRETER = ELIBACC };
+
 /* Executes a program, searching the PATH in its environment or, if it has none, in the caller's.
  * Returns only on failure, with errno set. Reports a missing program as ENOENT even if a PATH
  * directory is inaccessible. Safe after vfork(). */

@@ -17,6 +17,7 @@
 #include "base/bytes.h"
 #include "os/loop.h"
 #include "os/process/cgroup.h"
+#include "os/process/exec_program.h"
 #include "os/process/helper.h"
 #include "os/process/packet.h"
 #include "os/process/proc.h"
@@ -573,6 +574,12 @@ enum err supervisor_failure(const struct supervisor_event *event, const char *pr
     if (event->input) {
         return err_format(errmsg, e, "cannot run %s: cannot open its input file: %s", program,
                           event->errnum != 0 ? strerror(event->errnum) : "not a regular file");
+    }
+    if (event->errnum == EXEC_NO_INTERPRETER) {
+        return err_format(errmsg, ERR_NOT_FOUND,
+                          "cannot run %s: its interpreter does not exist; check the #! line, and "
+                          "convert CRLF line ends to LF",
+                          program);
     }
     bool is_looked_up = event->errnum == ENOENT && strchr(program, '/') == NULL;
     return err_format(errmsg, e, "cannot run %s: %s%s", program, strerror(event->errnum),
