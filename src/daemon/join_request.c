@@ -106,7 +106,7 @@ enum err join_request_try(const struct join_request *j, struct buffer *result,
         char text[ADDRESS_TEXT_MAX];
         struct address address;
         snprintf(text, sizeof text, "%.*s", (int)size, (const char *)nodes.data);
-        e = address_parse(text, DEFAULT_CLIENT_PORT, &address, errmsg);
+        e = address_split(text, DEFAULT_CLIENT_PORT, &address, errmsg);
         if (e == ERR_OK) {
             e = request_join(j, &address, result, errmsg);
         }

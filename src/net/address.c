@@ -12,6 +12,7 @@
 #include <unistd.h>
 
 #include "base/assert.h"
+#include "base/json_text.h"
 
 enum { LISTEN_BACKLOG = 512 };
 
@@ -58,7 +59,17 @@ static bool split_host_port(const char *text, struct address_parts *out)
     return true;
 }
 
-enum err address_parse(const char *text, uint16_t default_port, struct address *out,
+static enum err reject_host(const char *text, struct errmsg *errmsg)
+{
+    struct buffer shown = {};
+    text_add_printable(&shown, bytes_of_string(text), TEXT_ONE_LINE);
+    err_format(errmsg, ERR_INVALID, "\"%.64s\" is not a valid host name or IP address",
+               buffer_text(&shown));
+    buffer_close(&shown);
+    return ERR_INVALID;
+}
+
+enum err address_split(const char *text, uint16_t default_port, struct address *out,
                        struct errmsg *errmsg)
 {
     *out = (struct address){.port = default_port};
@@ -75,8 +86,7 @@ enum err address_parse(const char *text, uint16_t default_port, struct address *
     /* A leading slash would make the result denote a Unix socket. */
     if (parts.host_size > ADDRESS_HOST_MAX || memchr(parts.host, ' ', parts.host_size) != NULL ||
         *parts.host == '/') {
-        return err_format(errmsg, ERR_INVALID, "\"%.64s\" is not a valid host name or IP address",
-                          text);
+        return reject_host(text, errmsg);
     }
     if (parts.host_size == 0) {
         snprintf(out->host, sizeof out->host, "127.0.0.1");
@@ -84,6 +94,64 @@ enum err address_parse(const char *text, uint16_t default_port, struct address *
         memcpy(out->host, parts.host, parts.host_size);
     }
     return ERR_OK;
+}
+
+#define DIGITS     "0123456789"
+#define NAME_CHARS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ" DIGITS "-_"
+
+/* Accepts a zone, as in "fe80::1%eth0". The interface may be that of another host. */
+static bool is_ipv6(const char *host)
+{
+    char number[INET6_ADDRSTRLEN];
+    struct in6_addr unused;
+    const size_t size = strcspn(host, "%");
+    if (size >= sizeof number) {
+        return false;
+    }
+    if (host[size] == '%') {
+        const char *zone = host + size + 1;
+        if (*zone == 0 || zone[strspn(zone, NAME_CHARS ".")] != 0) {
+            return false;
+        }
+    }
+    snprintf(number, sizeof number, "%.*s", (int)size, host);
+    return inet_pton(AF_INET6, number, &unused) == 1;
+}
+
+/* RFC 1123 §2.1, with underscores and an optional final dot. */
+static bool is_host_name(const char *host)
+{
+    /* The resolver would read such a name as a number: 10.0.0.010 as 10.0.0.8, 10.1 as 10.0.0.1. */
+    struct in_addr unused;
+    if (inet_aton(host, &unused) != 0 || *host == '-') {
+        return false;
+    }
+    const char *label = host;
+    size_t size = strspn(label, NAME_CHARS);
+    while (size > 0 && label[size] == '.' && label[size + 1] != 0) {
+        label += size + 1;
+        size = strspn(label, NAME_CHARS);
+    }
+    /* No top-level domain is a number, but the ID of a container, which is its name, can be. */
+    const bool is_mistyped_number = label != host && strspn(label, DIGITS) == size;
+    return size > 0 && !is_mistyped_number && (label[size] == 0 || strcmp(label + size, ".") == 0);
+}
+
+bool address_is_host(const char *host)
+{
+    struct in_addr unused;
+    return strlen(host) <= ADDRESS_HOST_MAX &&
+           (inet_pton(AF_INET, host, &unused) == 1 || is_ipv6(host) || is_host_name(host));
+}
+
+enum err address_parse(const char *text, uint16_t default_port, struct address *out,
+                       struct errmsg *errmsg)
+{
+    const enum err e = address_split(text, default_port, out, errmsg);
+    if (e == ERR_OK && !address_is_host(out->host)) {
+        return reject_host(text, errmsg);
+    }
+    return e;
 }
 
 static bool is_path(const struct address *a)

@@ -18,7 +18,15 @@ struct address {
     uint16_t port; /* 0: any free port (listeners only) */
 };
 
-/* Parses an address. If default_port is 0, the port is required. Errors: INVALID. */
+/* Returns true for a host name, an IPv4 address of four decimal numbers without leading zeros, or an
+ * IPv6 address without brackets. */
+bool address_is_host(const char *host);
+/* Like address_parse(), but accepts almost any host. Use it for patterns, and for the addresses in a
+ * member list or a token, which an earlier release may have accepted. */
+enum err address_split(const char *text, uint16_t default_port, struct address *out,
+                       struct errmsg *errmsg);
+/* Parses an address that a user has written. If default_port is 0, the port is required. Errors:
+ * INVALID. */
 enum err address_parse(const char *text, uint16_t default_port, struct address *out,
                        struct errmsg *errmsg);
 /* Builds a Unix socket address from an absolute path. Errors: INVALID if too long. */

@@ -26,7 +26,7 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
     if (*view_text(member, "client", endpoint, sizeof endpoint) == 0) {
         return err_format(errmsg, ERR_UNREACHABLE, "client address not known yet");
     }
-    enum err e = address_parse(endpoint, 0, &address, errmsg);
+    enum err e = address_split(endpoint, 0, &address, errmsg);
     if (e != ERR_OK) {
         goto done;
     }

@@ -33,7 +33,7 @@ static bool is_socket_path(const char *endpoint)
 enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg)
 {
     return is_socket_path(endpoint) ? address_from_path(endpoint, out, errmsg)
-                                    : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
+                                    : address_split(endpoint, DEFAULT_PORT, out, errmsg);
 }
 
 /* Copies the node's message, if it sent one, to errmsg. Returns e. */
@@ -302,7 +302,10 @@ int client_check_endpoints(const struct cli *cli)
                 cli, "invalid --endpoints \"%s\": must be a comma-separated list of HOST:PORT",
                 cli->endpoints);
         }
-        if (client_parse_endpoint(address, &parsed, &errmsg) != ERR_OK) {
+        const bool is_from_user = cli->endpoints != NULL && !is_socket_path(address);
+        const enum err e = is_from_user ? address_parse(address, DEFAULT_PORT, &parsed, &errmsg)
+                                        : client_parse_endpoint(address, &parsed, &errmsg);
+        if (e != ERR_OK) {
             return cli_usage_error(cli, "--endpoints: %s", errmsg.text);
         }
     } while (*rest != 0);

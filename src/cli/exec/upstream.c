@@ -32,7 +32,7 @@ static bool connect_next(struct upstream *upstream)
 bool upstream_dial(struct upstream *upstream, const struct target *to)
 {
     struct address address;
-    if (address_parse(to->address, 0, &address, NULL) != ERR_OK ||
+    if (address_split(to->address, 0, &address, NULL) != ERR_OK ||
         address_resolve(&address, &upstream->addresses, NULL) != ERR_OK) {
         upstream->addresses = (struct address_list){0};
     }

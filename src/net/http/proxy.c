@@ -52,7 +52,7 @@ static bool is_in_domain(const char *host, const char *name)
 static bool entry_matches(const char *entry, const struct url *url)
 {
     struct address a;
-    if (*entry == 0 || address_parse(entry, url->port, &a, NULL) != ERR_OK || a.port != url->port) {
+    if (*entry == 0 || address_split(entry, url->port, &a, NULL) != ERR_OK || a.port != url->port) {
         return false;
     }
     struct in_addr ipv4;

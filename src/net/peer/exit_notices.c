@@ -147,7 +147,7 @@ static void start_lookup(struct exit_notices *all, struct recipient *r, uint64_t
     struct errmsg errmsg = {0};
     close_fd(&r->lookup_fd);
     r->lookup_us = now_us + LOOKUP_INTERVAL_US;
-    if (address_parse(r->address, 0, &address, &errmsg) != ERR_OK) {
+    if (address_split(r->address, 0, &address, &errmsg) != ERR_OK) {
         log_warn(all->log, "guardian cannot resolve peer", log_text("peer", r->name),
                  log_text("address", r->address), log_text("reason", errmsg.text));
     } else if (address_resolve_numeric(&address, &r->to.at[0]) == ERR_OK) {

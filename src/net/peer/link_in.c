@@ -93,7 +93,7 @@ static void record_foreign_host(const struct link_in *i)
 {
     char text[ADDRESS_TEXT_MAX];
     struct address source;
-    if (address_parse(socket_address_text(&i->source, text), 0, &source, NULL) == ERR_OK) {
+    if (address_split(socket_address_text(&i->source, text), 0, &source, NULL) == ERR_OK) {
         foreign_hosts_record(&i->links->foreign_hosts, source.host, links_now_us(i->links));
     }
 }

@@ -278,7 +278,7 @@ static void dial(struct link_out *o)
     struct socket_address to;
     if (address_list_remaining(&o->candidates) > 0) {
         connect_next(o);
-    } else if (address_parse(o->address, 0, &address, &errmsg) != ERR_OK) {
+    } else if (address_split(o->address, 0, &address, &errmsg) != ERR_OK) {
         record_error(o, "cannot dial peer", ERR_INVALID, errmsg.text);
         retry_later(o);
     } else if (address_resolve_numeric(&address, &to) == ERR_OK) {

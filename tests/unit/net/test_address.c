@@ -52,6 +52,29 @@ static void invalid_address_is_named_in_error(void **state)
     assert_int_equal(address_parse(long_host, 0, &a, NULL), ERR_INVALID);
 }
 
+static void host_must_be_a_name_or_a_strict_number(void **state)
+{
+    (void)state;
+    static const char *good[] = {"10.0.0.10",    "db_1.example.", "3com.example",
+                                 "123456789012", "fe80::1%e.1",   "::ffff:10.0.0.1"};
+    static const char *bad[] = {"10.0.0.010", "10.0.0.08", "10.0.0.256", "10.1",
+                                "0x7f.1",     "167772161", "10.0.0.1.",  "10.0.0.1:80",
+                                "1::2::3",    "fe80::1%",  "a..b",       ".a",
+                                "-a",         "h\u00f4te", "a\r",        "*"};
+    struct address a;
+    char text[ADDRESS_TEXT_MAX];
+    for (unsigned i = 0; i < sizeof good / sizeof good[0]; i++) {
+        snprintf(text, sizeof text, "[%s]:1", good[i]);
+        assert_int_equal(address_parse(text, 0, &a, NULL), ERR_OK);
+    }
+    for (unsigned i = 0; i < sizeof bad / sizeof bad[0]; i++) {
+        snprintf(text, sizeof text, "[%s]:1", bad[i]);
+        assert_int_equal(address_parse(text, 0, &a, NULL), ERR_INVALID);
+        /* A cluster may have stored the address. */
+        assert_int_equal(address_split(text, 0, &a, NULL), ERR_OK);
+    }
+}
+
 static void loopback_is_recognized(void **state)
 {
     (void)state;
@@ -158,6 +181,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(addresses_are_parsed),
         cmocka_unit_test(invalid_address_is_named_in_error),
+        cmocka_unit_test(host_must_be_a_name_or_a_strict_number),
         cmocka_unit_test(loopback_is_recognized),
         cmocka_unit_test(port_0_reports_assigned_port),
         cmocka_unit_test(port_in_use_error_includes_remedy),
