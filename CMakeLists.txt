@@ -150,7 +150,7 @@ if(EXISTS "${lua_archive}" AND LUA_VERSION VERSION_EQUAL 5.4.4) # See concat.c.
 endif()
 include(src/lua/embed.cmake)
 include(src/script/protobuf/generate.cmake)
-mk_library(config mk_script mk_os mk_wire mk_base)
+mk_library(config mk_script mk_net mk_os mk_wire mk_base)
 mk_library(node mk_config mk_script mk_machine mk_store mk_state mk_wire mk_raft mk_port mk_base PkgConfig::MD)
 mk_library(backup mk_node)
 mk_library(guardian mk_net mk_wire mk_port mk_base PkgConfig::EVENT PkgConfig::MD)

@@ -11,8 +11,9 @@
 #include "cli/cli.h"
 #include "cli/client/credentials.h"
 #include "cli/help.h"
+#include "config/config.h"
 
-enum { FLAGS_MAX = 48 };
+enum { FLAGS_MAX = 48, VARIABLE_MAX = 64 };
 
 /* Subcommand and global flags, with storage for the global flag values. */
 struct parser {
@@ -55,15 +56,21 @@ static void add_global_flags(struct parser *p)
 
 /* ---- environment variables ------------------------------------------------------------------- */
 
-const char *cli_getenv(const char *key)
+/* Formats the name of the variable for a flag or a setting. Returns name. */
+static const char *format_variable(const char *key, char name[VARIABLE_MAX])
 {
-    char name[64] = "MOONKEEPER_";
-    size_t at = strlen(name);
-    for (const char *c = key; *c != 0 && at + 1 < sizeof name; c++) {
+    size_t at = (size_t)snprintf(name, VARIABLE_MAX, "MOONKEEPER_");
+    for (const char *c = key; *c != 0 && at + 1 < VARIABLE_MAX; c++) {
         name[at++] = *c == '-' ? '_' : (char)toupper((unsigned char)*c);
     }
     name[at] = 0;
-    const char *value = getenv(name);
+    return name;
+}
+
+const char *cli_getenv(const char *key)
+{
+    char name[VARIABLE_MAX];
+    const char *value = getenv(format_variable(key, name));
     return value != NULL && *value != 0 ? value : NULL;
 }
 
@@ -418,6 +425,38 @@ static int check_arguments(const struct parser *p, int count, char **arguments)
     return EXIT_OK;
 }
 
+/* An environment file with CRLF line ends leaves a carriage return in each of its variables. */
+static int check_variables(const struct parser *p)
+{
+    for (size_t i = 0; i < p->flags_count; i++) {
+        const struct flag *f = &p->flags[i];
+        const char *value = cli_getenv(f->name);
+        const bool is_used = value != NULL && f->value != NULL && *f->value == value;
+        if (is_used && value[strlen(value) - 1] == '\r') {
+            char name[VARIABLE_MAX];
+            return cli_usage_error(p->cli,
+                                   "%s ends with a carriage return; convert the line ends of the "
+                                   "file that sets it from CRLF to LF",
+                                   format_variable(f->name, name));
+        }
+    }
+    return EXIT_OK;
+}
+
+/* A subcommand without the flag still uses the variable to find the local node. */
+static int check_data_dir(const struct parser *p)
+{
+    const struct flag *f = find_flag(p, "data-dir", strlen("data-dir"));
+    const char *variable = cli_getenv("data-dir");
+    const char *path = f != NULL ? *f->value : variable;
+    const char *mistake = path != NULL ? config_find_data_dir_mistake(path) : NULL;
+    if (mistake == NULL) {
+        return EXIT_OK;
+    }
+    return cli_usage_error(p->cli, "%s %s", path == variable ? "MOONKEEPER_DATA_DIR" : "--data-dir",
+                           mistake);
+}
+
 int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage, int *exit_code)
 {
     struct parser p = {.cli = cli, .usage = usage};
@@ -431,6 +470,10 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     }
     if (p.help) {
         show_help(&p);
+        return -1;
+    }
+    if (check_variables(&p) != EXIT_OK || check_data_dir(&p) != EXIT_OK) {
+        *exit_code = EXIT_USAGE;
         return -1;
     }
     *exit_code = apply_global_flags(&p);

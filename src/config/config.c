@@ -1,5 +1,6 @@
 #include "config/config.h"
 
+#include <ctype.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -8,7 +9,9 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/min.h"
+#include "base/user_text.h"
 #include "config/schema.h"
+#include "net/address.h"
 #include "script/core/bundled.h"
 #include "script/script.h"
 
@@ -33,6 +36,18 @@ uint32_t config_changes(const struct config *a, const struct config *b,
         }
     }
     return count;
+}
+
+void config_add_quoted(struct buffer *out, const char *text)
+{
+    buffer_add_u8(out, '"');
+    for (; *text != 0; text++) {
+        if (*text == '"' || *text == '\\' || *text == '\n') {
+            buffer_add_u8(out, '\\');
+        }
+        buffer_add_u8(out, (uint8_t)*text);
+    }
+    buffer_add_u8(out, '"');
 }
 
 /* ---- validation ------------------------------------------------------------------------------ */
@@ -119,16 +134,14 @@ static enum err normalize_host(struct config *c, struct errmsg *errmsg)
         memmove(c->host, c->host + 1, size - 2);
         c->host[size - 2] = 0;
     }
-    const char *colon = strchr(c->host, ':');
-    const bool has_port = colon != NULL && strchr(colon + 1, ':') == NULL; /* IPv6 has several. */
-    if (has_port) {
-        return err_format(errmsg, ERR_INVALID,
-                          "%s: host is \"%s\"; it must be a name or an address without a port",
-                          c->path, c->host);
-    }
     if (strlen(c->host) > HOST_MAX) {
         return err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes", c->path,
                           HOST_MAX);
+    }
+    if (!address_is_host(c->host)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: host is \"%s\"; it must be a name or an address without a port",
+                          c->path, c->host);
     }
     return ERR_OK;
 }
@@ -345,7 +358,8 @@ static enum err check_log(const struct config *c, struct errmsg *errmsg)
 
 static enum err check_secret(const struct config *c, struct errmsg *errmsg)
 {
-    if (c->secret != NULL && strlen(c->secret) < CONFIG_SECRET_BYTES_MIN) {
+    if (c->secret != NULL &&
+        user_text_trim(bytes_of_string(c->secret)).size < CONFIG_SECRET_BYTES_MIN) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: secret is too short; generate one with openssl rand -hex 32",
                           c->path);
@@ -398,6 +412,22 @@ static enum err complete_membership(struct config *c, struct errmsg *errmsg)
     return derive_peer_address(c, errmsg);
 }
 
+const char *config_find_data_dir_mistake(const char *path)
+{
+    for (const char *c = path; *c != 0; c++) {
+        if (iscntrl((unsigned char)*c)) {
+            return "contains a control character, such as the carriage return of a CRLF line end";
+        }
+    }
+    if (*path == '~') {
+        return "begins with ~, which only a shell expands; write the full path";
+    }
+    if (user_text_trim(bytes_of_string(path)).size != strlen(path)) {
+        return "begins or ends with a space";
+    }
+    return NULL;
+}
+
 enum err config_check(struct config *c, struct errmsg *errmsg)
 {
     enum err e = complete_membership(c, errmsg);
@@ -428,6 +458,10 @@ enum err config_check(struct config *c, struct errmsg *errmsg)
         return err_format(errmsg, ERR_INVALID,
                           "%s: data_dir is missing; set it in the file or pass --data-dir",
                           c->path);
+    }
+    const char *mistake = config_find_data_dir_mistake(c->data_dir);
+    if (mistake != NULL) {
+        return err_format(errmsg, ERR_INVALID, "%s: data_dir %s", c->path, mistake);
     }
     set_default_client(c);
     return ERR_OK;

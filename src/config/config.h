@@ -153,6 +153,13 @@ bool config_flag(unsigned i, char out[CONFIG_FLAG_MAX]);
 /* Computes derived values and validates the configuration. Errors: INVALID. */
 enum err config_check(struct config *c, struct errmsg *errmsg);
 
+/* Returns the end of a sentence about the path if it probably names another directory than the user
+ * means, where a node would start without its data. Otherwise, returns NULL. */
+const char *config_find_data_dir_mistake(const char *path);
+
+/* Appends text as a Lua string literal, for a generated configuration. */
+void config_add_quoted(struct buffer *out, const char *text);
+
 /* Returns true for a wildcard listen address, which cannot be advertised to peers. */
 bool config_is_wildcard_address(const char *address);
 

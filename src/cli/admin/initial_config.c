@@ -34,7 +34,9 @@ static void format_config(const struct initial_config *initial, struct buffer *o
     if (initial->listen != NULL) {
         buffer_add_format(out, "  host = \"%s\",\n", initial->address);
     }
-    buffer_add_format(out, "  data_dir = \"%s\",\n", initial->data_dir);
+    buffer_add_format(out, "  data_dir = ");
+    config_add_quoted(out, initial->data_dir);
+    buffer_add_format(out, ",\n");
     if (initial->insecure) {
         buffer_add_format(out, "  insecure = true,\n");
     }
@@ -172,20 +174,6 @@ static enum err prepare_data_dir(const struct config *c, struct errmsg *errmsg)
     return e == ERR_OK ? ERR_OK : report_unwritable(e, reason.text, errmsg);
 }
 
-/* Checks only the characters, which must be safe inside a string of the generated Lua file. */
-static bool is_host(const char *text)
-{
-    if (*text == 0 || *text == '-') {
-        return false;
-    }
-    for (; *text != 0; text++) {
-        if (!isalnum((unsigned char)*text) && strchr(".:-_%", *text) == NULL) {
-            return false;
-        }
-    }
-    return true;
-}
-
 static struct address address_of(const char *host)
 {
     struct address address = {.port = INITIAL_PORT};
@@ -213,9 +201,11 @@ static bool is_loopback_alias(const char *host)
 
 static enum err check_host(const char *flag, const char *host, struct errmsg *errmsg)
 {
-    if (!is_host(host)) {
+    if (!address_is_host(host)) {
         return err_format(errmsg, ERR_INVALID,
-                          "invalid --%s \"%s\": must be an IP address or a host name", flag, host);
+                          "invalid --%s \"%s\": must be a host name or an IP address, without a "
+                          "port or leading zeros",
+                          flag, host);
     }
     if (is_loopback_alias(host)) {
         return err_format(

@@ -7,6 +7,7 @@
 #include "base/bytes.h"
 #include "cli/dev/app_settings.h"
 #include "cli/dev/local_cluster_internal.h"
+#include "config/config.h"
 #include "scenario/lua_text.h"
 #include "wire/reader.h"
 
@@ -14,19 +15,6 @@ void local_node_data_dir(const struct local_cluster *c, const struct local_node 
                          char out[PATH_MAX])
 {
     snprintf(out, PATH_MAX, "%s/%s", c->data_dir, n->id);
-}
-
-/* Appends text as a Lua string literal. */
-static void add_quoted(struct buffer *out, const char *text)
-{
-    buffer_add_u8(out, '"');
-    for (; *text != 0; text++) {
-        if (*text == '"' || *text == '\\' || *text == '\n') {
-            buffer_add_u8(out, '\\');
-        }
-        buffer_add_u8(out, (uint8_t)*text);
-    }
-    buffer_add_u8(out, '"');
 }
 
 /* Sets every address, because a base configuration must not move the peer port off loopback. */
@@ -47,10 +35,10 @@ static void add_apps(const struct local_options *o, struct buffer *out)
 {
     for (unsigned i = 0; i < o->scripts_count; i++) {
         buffer_add_format(out, "    { script = ");
-        add_quoted(out, o->scripts[i]);
+        config_add_quoted(out, o->scripts[i]);
         if (o->names != NULL) {
             buffer_add_format(out, ", name = ");
-            add_quoted(out, o->names[i]);
+            config_add_quoted(out, o->names[i]);
         }
         if (o->settings != NULL) {
             struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
@@ -80,7 +68,7 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
     buffer_add_format(out, "  data_dir = ");
     char data[PATH_MAX];
     local_node_data_dir(c, n, data);
-    add_quoted(out, data);
+    config_add_quoted(out, data);
     buffer_add_format(out, ",\n  log = { format = \"json\"");
     if (o->log_level != NULL) {
         buffer_add_format(out, ", level = \"%s\"", o->log_level);
