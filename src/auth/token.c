@@ -6,6 +6,7 @@
 #include <strings.h>
 
 #include "base/base64.h"
+#include "base/match.h"
 
 static const char prefix[] = "mk_";
 
@@ -16,6 +17,11 @@ void token_make(const uint8_t random[TOKEN_RANDOM_BYTES], char out[TOKEN_SECRET_
     snprintf(out, TOKEN_SECRET_MAX, "%s%.*s", prefix, (int)digits.size, (const char *)digits.data);
     explicit_bzero(digits.data, digits.size);
     buffer_close(&digits);
+}
+
+bool token_has_prefix(struct bytes text)
+{
+    return starts_with(text, prefix);
 }
 
 /* Splits text at the first separator. Returns the first part and stores the remainder in rest. */

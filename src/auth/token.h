@@ -20,6 +20,8 @@ enum {
 
 /* Formats a secret as "mk_" followed by 43 base64url characters. */
 void token_make(const uint8_t random[TOKEN_RANDOM_BYTES], char out[TOKEN_SECRET_MAX]);
+/* Returns true if the text begins like a token. */
+bool token_has_prefix(struct bytes text);
 /* Returns the secret part of a token, borrowed from text. */
 struct bytes token_secret(struct bytes text);
 /* Computes the SHA-256 of the secret. A 256-bit random secret needs no key stretching. */

@@ -12,6 +12,7 @@
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
 #include "cli/client/client.h"
+#include "cli/client/credential_text.h"
 #include "daemon/provision.h"
 #include "net/address.h"
 #include "wire/membership.h"
@@ -52,7 +53,7 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
     const uint8_t *comma = nodes.size > 0 ? memchr(nodes.data, ',', nodes.size) : NULL;
     const size_t size = comma != NULL ? (size_t)(comma - nodes.data) : nodes.size;
     snprintf(first_node, sizeof first_node, "%.*s", (int)size, (const char *)nodes.data);
-    enum err e = address_parse(first_node, INITIAL_PORT, &other, errmsg);
+    enum err e = address_split(first_node, INITIAL_PORT, &other, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -66,7 +67,7 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
                           first_node);
     }
     char host_and_port[ADDRESS_TEXT_MAX];
-    e = address_parse(socket_address_text(&from, host_and_port), 0, &own, errmsg);
+    e = address_split(socket_address_text(&from, host_and_port), 0, &own, errmsg);
     snprintf(out, ADDRESS_TEXT_MAX, "%s", own.host);
     return e;
 }
@@ -196,20 +197,20 @@ int cmd_join(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
     }
     initial.port = (uint16_t)port_number;
-    struct buffer token = {0};
+    struct buffer text = {0}, token = {0};
     struct errmsg errmsg = {""};
-    exit_code = cli_read_argument(cli, argv[0], &token);
+    exit_code = cli_read_argument(cli, argv[0], &text);
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
-    while (token.size > 0 && strchr(" \n\r\t", token.data[token.size - 1]) != NULL) {
-        token.size--;
-    }
-    enum err e;
-    if (token_nodes(buffer_bytes(&token)).size == 0) {
-        e = err_format(
-            &errmsg, ERR_INVALID,
-            "invalid join token: no node addresses; create a token with moonkeeper invite");
+    struct bytes parsed;
+    struct errmsg reason;
+    enum err e = credential_text_parse_join_token(buffer_bytes(&text), &parsed, &reason);
+    buffer_add_bytes(&token, parsed);
+    buffer_close(&text);
+    if (e != ERR_OK) {
+        err_format(&errmsg, e, "invalid join token: %s; create a token with moonkeeper invite",
+                   reason.text);
     } else if (refresh) {
         e = refresh_member(cli, &initial, buffer_text(&token), &errmsg);
     } else {

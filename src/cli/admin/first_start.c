@@ -1,12 +1,13 @@
 #include "cli/admin/first_start.h"
 
-#include <ctype.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "auth/token.h"
 #include "base/alloc.h"
+#include "base/user_text.h"
 #include "cli/cli.h"
+#include "cli/client/credential_text.h"
 #include "cli/utc.h"
 #include "daemon/provision.h"
 #include "os/posix_fs.h"
@@ -21,6 +22,8 @@ enum { EXPIRED_MS = 1 };
 struct source {
     const char *setting, *file;   /* name of the setting, and its value or NULL */
     const char *variable, *value; /* name of the variable, and its value or NULL */
+    const char *kind;             /* for messages */
+    enum err (*parse)(struct bytes text, struct bytes *out, struct errmsg *errmsg);
 };
 
 static bool is_configured(const struct source *s)
@@ -28,9 +31,17 @@ static bool is_configured(const struct source *s)
     return s->file != NULL || s->value != NULL;
 }
 
-/* Reads a credential from a configured source, without its trailing white space. Succeeds and
- * leaves *out unchanged if the file does not exist, because orchestrators omit the files of
- * optional secrets. */
+static char *copy_credential(struct bytes credential)
+{
+    char *copy = alloc_zeroed(credential.size + 1, 1);
+    if (credential.size > 0) {
+        memcpy(copy, credential.data, credential.size);
+    }
+    return copy;
+}
+
+/* Reads a credential from a configured source. Succeeds and leaves *out unchanged if the file does
+ * not exist, because orchestrators omit the files of optional secrets. */
 static enum err read_credential(const struct source *s, char **out, struct errmsg *errmsg)
 {
     if (s->file != NULL && s->value != NULL) {
@@ -45,13 +56,13 @@ static enum err read_credential(const struct source *s, char **out, struct errms
     } else {
         buffer_add_bytes(&text, bytes_of_string(s->value));
     }
-    while (text.size > 0 && isspace(text.data[text.size - 1])) {
-        text.size--;
+    const bool was_read = e == ERR_OK;
+    struct bytes credential;
+    if (was_read) {
+        e = s->parse(buffer_bytes(&text), &credential, &reason);
     }
-    if (e == ERR_OK && strcspn(buffer_text(&text), "\r\n") != text.size) {
-        e = err_format(&reason, ERR_INVALID, "the value must be a single line of text");
-    } else if (e == ERR_OK) {
-        *out = alloc_string(buffer_text(&text));
+    if (e == ERR_OK) {
+        *out = copy_credential(credential);
     }
     if (text.size > 0) {
         explicit_bzero(text.data, text.size);
@@ -60,8 +71,11 @@ static enum err read_credential(const struct source *s, char **out, struct errms
     if (e == ERR_OK || e == ERR_NOT_FOUND) {
         return ERR_OK;
     }
-    return err_format(errmsg, ERR_INVALID, "cannot use %s: %s",
-                      s->file != NULL ? s->setting : s->variable, reason.text);
+    if (!was_read) {
+        return err_format(errmsg, ERR_INVALID, "cannot use %s: %s", s->setting, reason.text);
+    }
+    return err_format(errmsg, ERR_INVALID, "invalid %s in %s: %s", s->kind,
+                      s->file != NULL ? s->file : s->variable, reason.text);
 }
 
 /* Returns true if starting the node creates a cluster. */
@@ -76,13 +90,6 @@ static enum err load_token(const struct config *c, const struct source *s, struc
     enum err e = read_credential(s, &f->join_token, errmsg);
     if (e != ERR_OK || f->join_token == NULL) {
         return e;
-    }
-    if (token_nodes(bytes_of_string(f->join_token)).size == 0 ||
-        strchr(f->join_token, ' ') != NULL) {
-        return err_format(errmsg, ERR_INVALID,
-                          "invalid join token in %s; use the word that begins with mk_ in the "
-                          "output of moonkeeper invite or moonkeeper members replace",
-                          s->file != NULL ? s->file : s->variable);
     }
     f->is_joining = true;
     f->join_name = c->id != NULL ? alloc_string(c->id) : NULL;
@@ -158,7 +165,9 @@ static enum err apply_deadline(const struct config *c, const struct source *secr
         return load_secret(secret, f, errmsg);
     }
     if (is_window_open || !needs_deadline) {
-        f->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
+        if (c->secret != NULL) {
+            f->secret = copy_credential(user_text_trim(bytes_of_string(c->secret)));
+        }
         return ERR_OK;
     }
     if (would_bootstrap(f)) {
@@ -177,10 +186,12 @@ static enum err apply_deadline(const struct config *c, const struct source *secr
 enum err first_start_load(const struct config *c, int64_t now_ms, struct first_start *out,
                           struct errmsg *errmsg)
 {
-    const struct source secret = {"secret_file", c->secret_file, "MOONKEEPER_SECRET",
-                                  cli_getenv("secret")};
-    const struct source token = {"join_token_file", c->join_token_file, "MOONKEEPER_JOIN_TOKEN",
-                                 cli_getenv("join_token")};
+    const struct source secret = {
+        "secret_file",        c->secret_file, "MOONKEEPER_SECRET",
+        cli_getenv("secret"), "secret",       credential_text_parse_secret};
+    const struct source token = {
+        "join_token_file",        c->join_token_file, "MOONKEEPER_JOIN_TOKEN",
+        cli_getenv("join_token"), "join token",       credential_text_parse_join_token};
     struct provision_names names = {.joining = false};
     enum err e = c->data_dir != NULL ? provision_read_names(c->data_dir, &names, errmsg) : ERR_OK;
     *out = (struct first_start){.is_new = names.cluster[0] == 0, .is_joining = names.joining};

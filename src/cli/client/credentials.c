@@ -12,6 +12,7 @@
 #include "base/alloc.h"
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
+#include "cli/client/credential_text.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
 #include "daemon/provision.h"
@@ -42,11 +43,11 @@ static struct {
 static enum err set_token(struct bytes text, struct errmsg *errmsg)
 {
     struct tls_hashes keys = {{0}};
-    while (text.size > 0 && strchr(" \n\r\t", text.data[text.size - 1]) != NULL) {
-        text.size--;
+    if (credential_text_parse_token(text, &text, errmsg) != ERR_OK) {
+        return ERR_INVALID;
     }
-    if (text.size == 0 || text.size > TOKEN_BYTES_MAX) {
-        return err_format(errmsg, ERR_INVALID, "it is %s", text.size == 0 ? "empty" : "too long");
+    if (text.size > TOKEN_BYTES_MAX) {
+        return err_format(errmsg, ERR_INVALID, "it is too long");
     }
     char *list = copy_string(token_keys(text));
     enum err e = *list != 0 ? tls_hashes_add(&keys, list, errmsg) : ERR_OK;
@@ -91,6 +92,11 @@ static int load_initial_token(const struct cli *cli, const char *file)
     struct errmsg errmsg = {""};
     enum err e =
         file != NULL ? load_token(file, &errmsg) : set_token(bytes_of_string(text), &errmsg);
+    if (e != ERR_OK && file != NULL && token_has_prefix(bytes_of_string(file)) &&
+        access(file, F_OK) != 0) {
+        return cli_usage_error(cli, "the value of --token-file looks like a token, and is not the "
+                                    "name of a file; pass a token in MOONKEEPER_TOKEN");
+    }
     if (e == ERR_INVALID) {
         return cli_usage_error(cli, "cannot use the token in %s: %s",
                                file != NULL ? file : "MOONKEEPER_TOKEN", errmsg.text);
@@ -279,7 +285,7 @@ static bool is_member(const struct address *to)
     for (uint32_t i = 0; i < view_count(members); i++) {
         struct address a;
         view_text(view_at(members, i), "client", text, sizeof text);
-        if (address_parse(text, 0, &a, NULL) == ERR_OK &&
+        if (address_split(text, 0, &a, NULL) == ERR_OK &&
             address_resolve(&a, &listed, NULL) == ERR_OK && have_common_address(&wanted, &listed)) {
             return true;
         }

@@ -77,10 +77,10 @@ enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *e
         uint8_t hash[TLS_HASH_BYTES];
         size_t size = strcspn(text, ",");
         if (!parse_hash(text, size, hash)) {
+            /* The text is not quoted, because it may be a misplaced token. */
             return err_format(errmsg, ERR_INVALID,
-                              "invalid key hash \"%.*s\": expected 64 lowercase hex digits, with "
-                              "commas between hashes",
-                              (int)size, text);
+                              "invalid key hash: expected 64 lowercase hex digits, with commas "
+                              "between hashes");
         }
         buffer_add(&h->all, hash, sizeof hash);
         if (text[size] != ',') {
