@@ -142,8 +142,8 @@ static int on_absent_global(lua_State *L)
         return 0;
     }
     return luaL_error(L,
-                      "undefined variable '%s'; put a string in quotes, and write true and false "
-                      "in lowercase",
+                      "undefined variable '%s'; if it is a value, put a string in quotes, and "
+                      "write true and false in lowercase",
                       luaL_tolstring(L, 2, nullptr));
 }
 

@@ -160,7 +160,7 @@ static void advertised_address_uses_host(void **state)
     char text[256];
     snprintf(text, sizeof text, "return {" MINIMUM ", host='%0120d'}", 0);
     assert_error_contains(text, "host is longer than 119 bytes");
-    snprintf(text, sizeof text, "return {" MINIMUM ", host='[%0119d]'}", 0);
+    snprintf(text, sizeof text, "return {" MINIMUM ", host='[h%0118d]'}", 0);
     assert_int_equal(load(text, &c, &errmsg), ERR_OK);
     config_close(&c);
 }
@@ -211,7 +211,8 @@ static void type_error_names_expected_type(void **state)
     assert_error_equals("return {" MINIMUM ", election_ms={150}}",
                         "node.lua: election_ms has 1 elements; it must have between 2 and 2");
     assert_error_equals("return {" MINIMUM ", [7]=1}",
-                        "node.lua: the table has a value without a name");
+                        "node.lua: the table has a value without a name; a number must not contain "
+                        "a comma, as in 30,000");
     assert_error_contains("return {" MINIMUM
                           ", apps={{name='w', script='w', config={f=function() end}}}}",
                           "apps[1].config");
@@ -271,8 +272,8 @@ static void inconsistent_values_are_rejected(void **state)
 static void file_runs_in_an_empty_environment(void **state)
 {
     (void)state;
-    assert_error_contains("return os.getenv('HOME')", "node.lua:1: attempt to index a nil value");
-    assert_error_contains("print('x')", "node.lua:1: attempt to call a nil value");
+    assert_error_contains("return os.getenv('HOME')", "node.lua:1: undefined variable 'os'");
+    assert_error_contains("print('x')", "node.lua:1: undefined variable 'print'");
     assert_error_contains("return {cluster=('x'):rep(10)}", "node.lua:1:");
     assert_error_contains("return {cluster=}", "node.lua:1: unexpected symbol");
     assert_error_contains("\x1bLua", "node.lua: attempt to load a binary chunk");
