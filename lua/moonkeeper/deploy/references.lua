@@ -108,8 +108,8 @@ local function nil_if_empty(map)
   return map
 end
 
--- Returns the referenced text, or nil if the file or environment variable does not exist. A file can
--- be a binary key, so it loses only a byte order mark and its final newline.
+-- Returns the referenced text, or nil if the file or environment variable does not exist. A file
+-- can be a binary key, so it loses only a byte order mark and its final newline.
 local function read_text(reference, path, read_file)
   if reference.from_env then
     return os.getenv(reference.from_env)
