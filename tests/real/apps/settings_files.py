@@ -260,7 +260,11 @@ class Settings(unittest.TestCase):
                 "relative path of a .lua file",
             ),
             ("return require '../base'", "use dofile"),
-            ("assert(io or os or load or debug or print or math.random, 'absent')", "absent"),
+            *(
+                (f"return {{ {name} }}", f"undefined variable '{name}'")
+                for name in ("io", "os", "load", "debug", "print")
+            ),
+            ("assert(math.random, 'absent')", "absent"),
             (
                 "local s = '' for k in pairs { c = 1, a = 1, d = 1, b = 1 } do s = s .. k end error(s)",
                 "abcd",
