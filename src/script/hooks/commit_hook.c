@@ -140,13 +140,18 @@ static int start_call(lua_State *L)
 void commit_hook_dispatch(struct hook *hook)
 {
     struct feed_item item;
-    /* During a shutdown, the position of a durable hook is saved for the last time. The hook starts
-     * no more calls, because the next process would repeat them. */
     const bool is_stopping = hook->commits.is_durable && host_is_shutting_down(hook->app->host);
-    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
+    const bool may_not_attach = is_stopping && hook->commits.position == NULL;
+    if (may_not_attach || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
         return;
     }
     const bool has_item = feed_peek(hook, &item);
+    /* During a shutdown, the position of a durable hook is saved for the last time. The hook starts
+     * no more calls, because the next process would repeat them. It has still passed the entries that
+     * it does not receive, such as the time of the stop, which a recovery would report as a gap. */
+    if (is_stopping) {
+        return;
+    }
     if (hook->commits.cursor.next_index > hook->failures.index) {
         hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
     }
