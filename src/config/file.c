@@ -423,32 +423,16 @@ static int load_protected(lua_State *L)
     return 0;
 }
 
-/* Appends a Lua error without the token or the name that it quotes, if that is long enough to be a
- * secret. An unquoted or unterminated secret is a likely cause of the error. */
-static void add_without_secret(const char *message, struct buffer *out)
-{
-    const char *near = strstr(message, " near '");
-    const char *open = strchr(near != NULL ? near : message, '\'');
-    const char *close = strrchr(message, '\'');
-    if (open == NULL || close - open <= CONFIG_SECRET_BYTES_MIN) {
-        buffer_add_format(out, "%s", message);
-    } else {
-        buffer_add_format(out, "%.*s'...%s", (int)(open - message), message, close);
-    }
-}
-
 /* Formats a Lua error, adding the file name if it is missing. */
 static enum err format_lua_error(const char *path, const char *message, struct errmsg *errmsg)
 {
     if (message == NULL) {
         message = "the file raised a non-string error";
     }
-    const bool has_path = strncmp(message, path, strlen(path)) == 0;
-    struct buffer text = {0};
-    add_without_secret(has_path ? message + strlen(path) : message, &text);
-    err_format(errmsg, ERR_INVALID, "%s%s%s", path, has_path ? "" : ": ", buffer_text(&text));
-    buffer_close(&text);
-    return ERR_INVALID;
+    if (strncmp(message, path, strlen(path)) == 0) {
+        return err_format(errmsg, ERR_INVALID, "%s", message);
+    }
+    return err_format(errmsg, ERR_INVALID, "%s: %s", path, message);
 }
 
 static enum err load_text(struct load_args *args)

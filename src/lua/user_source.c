@@ -111,9 +111,45 @@ static int find_thousands_point(struct bytes code)
     return line;
 }
 
+/* A secret without its quotes is a likely cause of an error. Returns true for a word that is long, and
+ * is not spelled like the name of a variable. */
+static bool may_be_secret(struct bytes word)
+{
+    enum { SECRET_BYTES_MIN = 12 };
+    bool has_lower = false, has_upper = false, has_other = false;
+    for (size_t i = 0; i < word.size; i++) {
+        has_lower |= islower(word.data[i]) != 0;
+        has_upper |= isupper(word.data[i]) != 0;
+        has_other |= !isalpha(word.data[i]) && word.data[i] != '_';
+    }
+    return word.size >= SECRET_BYTES_MIN && (has_other || (has_lower && has_upper));
+}
+
+/* Removes the token that the syntax error on top of the stack quotes, if it may be a secret.
+ * [-1, +1, m] */
+static void hide_quoted_secret(lua_State *L)
+{
+    const char *message = lua_tostring(L, -1);
+    const char *near = strstr(message, " near '");
+    if (near == nullptr) {
+        return;
+    }
+    const char *token = near + strlen(" near '");
+    const char *end = strrchr(token, '\'');
+    if (end != nullptr && may_be_secret(bytes_of(token, (size_t)(end - token)))) {
+        lua_pushlstring(L, message, (size_t)(token - message));
+        lua_pushfstring(L, "...%s", end);
+        lua_concat(L, 2);
+        lua_remove(L, -2);
+    }
+}
+
 int user_source_load_settings(lua_State *L, struct bytes text, const char *chunk_name)
 {
     const int status = user_source_load(L, text, chunk_name);
+    if (status == LUA_ERRSYNTAX) {
+        hide_quoted_secret(L);
+    }
     const int line = status == LUA_OK ? find_thousands_point(user_source_code(text)) : 0;
     if (line == 0) {
         return status;
@@ -141,10 +177,11 @@ static int on_absent_global(lua_State *L)
     if (lua_rawget(L, lua_upvalueindex(1)) != LUA_TNIL) {
         return 0;
     }
+    const char *name = luaL_tolstring(L, 2, nullptr);
     return luaL_error(L,
                       "undefined variable '%s'; if it is a value, put a string in quotes, and "
                       "write true and false in lowercase",
-                      luaL_tolstring(L, 2, nullptr));
+                      may_be_secret(bytes_of_string(name)) ? "..." : name);
 }
 
 void user_source_push_strict_globals(lua_State *L)

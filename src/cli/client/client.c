@@ -293,6 +293,12 @@ bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
 int client_check_endpoints(const struct cli *cli)
 {
     const char *rest = credentials_endpoints(cli);
+    const struct bytes secret = token_secret(bytes_of_string(rest));
+    const bool is_one_word = strcspn(rest, ".:,") >= secret.size;
+    if (token_has_prefix(secret) && secret.size > TOKEN_RANDOM_BYTES && is_one_word) {
+        return cli_usage_error(cli, "the value of --endpoints looks like a token; pass a token in "
+                                    "MOONKEEPER_TOKEN or with --token-file");
+    }
     do {
         char address[ADDRESS_TEXT_MAX];
         struct address parsed;

@@ -568,7 +568,7 @@ t.describe("invalid settings", function()
       ["config: url: must begin with http:// or https:// followed by a host"] = {
         url = "chat.example/hook",
       },
-      ["config: headers: invalid header name a b"] = {
+      ["config: headers: invalid header name"] = {
         url = "http://a/",
         headers = { ["a b"] = "c" },
       },
