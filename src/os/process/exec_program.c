@@ -1,6 +1,7 @@
 #include "os/process/exec_program.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -19,13 +20,32 @@ static const char *find_search_path(char **environment)
     return own != NULL ? own : "/bin:/usr/bin"; /* execvpe() default */
 }
 
+static bool has_marked_interpreter_line(const char *file)
+{
+    static const char marked[] = "\xEF\xBB\xBF#!";
+    char start[sizeof marked - 1];
+    const int fd = open(file, O_RDONLY | O_CLOEXEC);
+    if (fd < 0) {
+        return false;
+    }
+    const bool is_complete = read(fd, start, sizeof start) == sizeof start;
+    close(fd);
+    return is_complete && memcmp(start, marked, sizeof start) == 0;
+}
+
 /* file contains a slash, so execvpe() does not search. Unlike execve(), it passes a script without
- * "#!" to the shell. It does not modify argv. */
+ * "#!" to the shell. Neither modifies argv. */
 static void exec_file(const char *file, const char *const *argv, char **environment)
 {
-    execvpe(file, (char *const *)(uintptr_t)argv, environment);
+    execve(file, (char *const *)(uintptr_t)argv, environment);
     if (errno == ENOENT) {
         errno = access(file, F_OK) == 0 ? EXEC_NO_INTERPRETER : ENOENT;
+    } else if (errno == ENOEXEC) {
+        if (has_marked_interpreter_line(file)) {
+            errno = EXEC_BYTE_ORDER_MARK;
+            return;
+        }
+        execvpe(file, (char *const *)(uintptr_t)argv, environment);
     }
 }
 

@@ -581,6 +581,12 @@ enum err supervisor_failure(const struct supervisor_event *event, const char *pr
                           "convert CRLF line ends to LF",
                           program);
     }
+    if (event->errnum == EXEC_BYTE_ORDER_MARK) {
+        return err_format(errmsg, e,
+                          "cannot run %s: a byte order mark hides its #! line; save it without "
+                          "the mark, and with LF line ends",
+                          program);
+    }
     bool is_looked_up = event->errnum == ENOENT && strchr(program, '/') == NULL;
     return err_format(errmsg, e, "cannot run %s: %s%s", program, strerror(event->errnum),
                       is_looked_up ? " (not found in PATH)" : "");

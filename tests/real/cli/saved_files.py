@@ -110,6 +110,12 @@ class WithoutCluster(Files):
         for value in (SECRET, "1" + SECRET, f'"{SECRET}', f'"{SECRET}”', f'"{SECRET}\\q"'):
             with self.subTest(value):
                 self.refuse("node.lua:2: ", *self.check_node(f"secret = {value}"))
+                self.refuse("jobs.lua:\\d: ", *self.lint_jobs(f"env = {{ A = {value}\n }}"))
+        self.refuse("'default_timeout_ms'", *self.lint_jobs("timeout_ms = default_timeout_ms"))
+
+    def test_token_in_place_of_the_endpoints_is_not_quoted(self):
+        for token in SECRET, f"{SECRET}@127.0.0.1:1":
+            self.refuse("looks like a token", "status", "-e", token)
 
     def test_malformed_token_is_blamed_on_its_file_and_not_quoted(self):
         token = f"{SECRET}@127.0.0.1:1"
@@ -237,6 +243,12 @@ class WithCluster(Files):
         path = {"PATH": f"{self.directory}:{os.environ['PATH']}"}
         for program in ("./job.sh", "job.sh"):
             self.refuse("interpreter.*CRLF", "lock", "l", *self.admin, "--", program, env=path)
+
+    def test_program_with_a_byte_order_mark_is_not_given_to_another_interpreter(self):
+        os.chmod(self.save("job.sh", MARK + "#!/bin/bash\ntrue\n"), 0o755)
+        self.refuse("byte order mark", "lock", "l", *self.admin, "--", "./job.sh")
+        self.save("job.sh", "true\n")
+        self.succeed("lock", "l", *self.admin, "--", "./job.sh")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 -- moonkeeper apps console: evaluates Lua inside a running app.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
+local user_text = require "moonkeeper.util.user_text"
 
 local GREETING = [[
 Connected to %s on %s. Enter Lua expressions or statements, and Ctrl-D to leave.
@@ -16,7 +17,7 @@ end
 
 -- Prints the outcome and returns the exit code.
 local function evaluate(id, app, source)
-  local reply, err = inspect.request_app("app_console", id, app, source)
+  local reply, err = inspect.request_app("app_console", id, app, user_text.skip_mark(source))
   if reply then
     print_reply(reply)
     return 0
