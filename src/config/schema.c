@@ -116,8 +116,8 @@ static const struct setting limits_settings[] = {
 
 static const struct setting tls_settings[] = {
     SETTING("certificate", TEXT, tls_certificate,
-            "PEM certificate chain for HTTPS, reloaded when the file changes; defaults to a "
-            "generated certificate"),
+            "PEM certificate chain for HTTPS; to renew it, replace it and its key, which the node "
+            "loads within seconds once they match; defaults to a generated certificate"),
     SETTING("key", TEXT, tls_key, "private key file for the certificate"),
     SETTING(
         "client_ca", TEXT, tls_client_ca,

@@ -326,6 +326,22 @@ static enum err check_data(const struct start *s, struct errmsg *errmsg)
 }
 
 /* Implements --check. */
+/* Loads the files of HTTPS as the user that the node would have. This drops root privileges. */
+static enum err check_tls_files(const struct config *c, struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    enum err e = addresses_from_config(c, &addresses, errmsg);
+    const bool has_files = c->tls_certificate != NULL || c->tls_client_ca != NULL;
+    if (e != ERR_OK || !addresses.http_has_tls || !has_files) {
+        return e;
+    }
+    e = paths_become_owner(c->data_dir, errmsg);
+    const struct tls_server_options files = {.certificate_file = c->tls_certificate,
+                                             .private_key_file = c->tls_key,
+                                             .client_ca_file = c->tls_client_ca};
+    return e == ERR_OK ? tls_server_check_files(&files, errmsg) : e;
+}
+
 static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
@@ -334,6 +350,11 @@ static int run_check(const struct start *s)
         buffer_add_format(&notes, "  warning: %s\n", conflict.text);
     }
     int exit_code = check_apps(s->cli, s->config_path, &s->config, false, &notes);
+    struct errmsg errmsg = {""};
+    if (exit_code == EXIT_OK && check_tls_files(&s->config, &errmsg) != ERR_OK) {
+        cli_fail(s->cli, ERR_INVALID, errmsg.text, NULL);
+        exit_code = EXIT_USAGE;
+    }
     if (exit_code == EXIT_OK && s->cli->output == OUTPUT_JSON) {
         struct buffer out = {0};
         struct open_map map = map_begin(&out);
@@ -410,11 +431,7 @@ static int start(struct start *s)
         return report_config_error(s, e, &errmsg);
     }
     if (s->check_only) {
-        const struct tls_server_options files = {.certificate_file = s->config.tls_certificate,
-                                                 .private_key_file = s->config.tls_key,
-                                                 .client_ca_file = s->config.tls_client_ca};
-        e = tls_server_check_files(&files, &errmsg);
-        return e == ERR_OK ? run_check(s) : report_config_error(s, e, &errmsg);
+        return run_check(s);
     }
     /* This drops root privileges, which requires a single thread. It therefore precedes open_log(),
      * which starts the log writer. */

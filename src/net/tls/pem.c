@@ -26,7 +26,14 @@ static struct bytes trim_line(struct bytes line)
     return bytes_of(line.data + at, line.size - at);
 }
 
-/* Returns the trimmed lines without comments, and counts the lines that begin a certificate. The
+/* Also accepts a marker that is mistyped, or that belongs to a format which OpenSSL skips. */
+static bool ends_certificate(struct bytes line)
+{
+    return (contains(line, "END CERTIFICATE") && !contains(line, "REQUEST")) ||
+           contains(line, "END TRUSTED CERTIFICATE") || contains(line, "END PKCS7");
+}
+
+/* Returns the trimmed lines without comments, and counts the lines that end a certificate. The
  * caller frees the result, which clears its memory. */
 static BIO *open_pem(struct bytes pem, int *certificates_count)
 {
@@ -41,7 +48,7 @@ static BIO *open_pem(struct bytes pem, int *certificates_count)
         if (line.size == 0 || line.data[0] == '#') {
             continue;
         }
-        if (contains(line, "-BEGIN ") && contains(line, " CERTIFICATE-")) {
+        if (ends_certificate(line)) {
             ++*certificates_count;
         }
         ASSERT(BIO_write(input, line.data, (int)line.size) > 0);
@@ -72,6 +79,15 @@ static STACK_OF(X509) * read_certificates(BIO *input)
 enum err tls_parse_certificates(struct bytes pem, const char *name, STACK_OF(X509) * *out,
                                 struct errmsg *errmsg)
 {
+    while (pem.size > 0 && pem.data[pem.size - 1] == 0) { /* Some programs write the terminator. */
+        pem.size--;
+    }
+    if (pem.size == 0) {
+        return err_format(errmsg, ERR_INVALID, "cannot load %s: it is empty", name);
+    }
+    if (memchr(pem.data, 0, pem.size) != nullptr) {
+        return err_format(errmsg, ERR_INVALID, "cannot load %s: all of " NOT_PEM, name);
+    }
     int expected;
     BIO *input = open_pem(pem, &expected);
     STACK_OF(X509) *certificates = read_certificates(input);
@@ -88,8 +104,8 @@ enum err tls_parse_certificates(struct bytes pem, const char *name, STACK_OF(X50
     sk_X509_pop_free(certificates, X509_free);
     if (expected > 0) {
         return err_format(errmsg, ERR_INVALID,
-                          "cannot load %s: only %d of its %d certificates can be read; put each "
-                          "BEGIN marker on a line of its own",
+                          "cannot load %s: only %d of its %d certificates can be read; each must "
+                          "follow a line with only -----BEGIN CERTIFICATE-----",
                           name, count, expected);
     }
     return err_format(errmsg, ERR_INVALID, "cannot load %s: it has no certificate; %s", name,

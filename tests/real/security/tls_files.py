@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import shutil
 import socket
 import ssl
 import sys
@@ -66,7 +67,13 @@ class TlsFiles(unittest.TestCase):
             ("key", self.encrypted_key, "passphrase"),
             ("key", self.key[:100], "incomplete"),
             ("key", other_key, "does not belong to the first certificate"),
-            ("client_ca", "", "no certificate"),
+            ("client_ca", "", "empty"),
+            ("client_ca", self.certificate.encode() + self.certificate.encode("utf-16"), "UTF-16"),
+            (
+                "client_ca",
+                self.certificate + self.certificate.replace("--", "—"),
+                "only 1 of its 2",
+            ),
             ("client_ca", self.certificate + "ca: " + self.certificate, "only 1 of its 2"),
         ):
             with self.subTest(name=name, cause=cause):
@@ -74,6 +81,19 @@ class TlsFiles(unittest.TestCase):
                 done = self.check()
                 self.assertNotEqual(done.returncode, 0)
                 self.assertRegex(done.stderr, f"{name}.pem: .*{cause}")
+
+    def test_check_ignores_files_that_the_node_does_not_use(self):
+        self.install(certificate="")
+        config = pathlib.Path(self.node.config)
+        config.write_text(config.read_text().replace("loopback = true,", ""))
+        self.assertEqual(self.check().stderr, "")
+
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    def test_check_reads_the_files_as_the_owner_of_the_data_directory(self):
+        os.chmod(self.directory, 0o755)
+        os.makedirs(self.node.data, exist_ok=True)
+        shutil.chown(self.node.data, "nobody")
+        self.assertIn(".pem: Permission denied", self.check().stderr)
 
     def test_check_accepts_files_from_windows_and_yaml(self):
         for spoil in indent, lambda text: BYTE_ORDER_MARK + text.replace("\n", "\r\n"):
