@@ -111,7 +111,9 @@ function DeadLetters:monitor()
     elseif count then
       mk.health.report("dead_letters", {
         cause = "the receiver has rejected events permanently",
-        remedy = ("Inspect and then delete the keys under %s"):format(self.prefix),
+        remedy = ("If url is wrong, correct it. Otherwise, inspect and delete the keys under %s"):format(
+          self.prefix
+        ),
       })
     end
     watch(CHECK_MS) -- waits for the next change, or for this long

@@ -307,7 +307,7 @@ failed: config: exactly one of url (a webhook) and argv (a program) is required
 > start { url = "http://a/", argv = { "a" } }
 failed: config: exactly one of url (a webhook) and argv (a program) is required
 > start { url = "ftp://a/", headers = { ["a b"] = "c" } }
-failed: config: headers: invalid header name a b
+failed: config: headers: invalid header name; write each header as [NAME] = VALUE
 config: url: must begin with http:// or https:// followed by a host
 > start { url = "http://a/", headers = { a = "b\n" } }
 failed: config: headers: the value of a contains a control character
@@ -356,8 +356,8 @@ rejected nil status 400
 0s POST http://hook/ d
 error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400}
 metric notify_dead_letters_total 2
-problem app/dead_letters error: app "app": the receiver has rejected events permanently. Inspect and then
-    delete the keys under own/dead/
+problem app/dead_letters error: app "app": the receiver has rejected events permanently. If url is wrong,
+    correct it. Otherwise, inspect and delete the keys under own/dead/
 problem app/delivery is gone
 > delete "own/dead/d" set("own/events/x", { id = "y" }) wait(1)
 warn: notify: ignoring invalid event record {key=own/events/x}
@@ -374,8 +374,8 @@ info: notify: event delivered {id=g text=g}
 0s POST http://hook/ h
 error: notify: event rejected permanently {id=h key=own/dead/h reason=status 400 suppressed=1}
 metric notify_dead_letters_total 3
-problem app/dead_letters error: app "app": the receiver has rejected events permanently. Inspect and then
-    delete the keys under own/dead/
+problem app/dead_letters error: app "app": the receiver has rejected events permanently. If url is wrong,
+    correct it. Otherwise, inspect and delete the keys under own/dead/
 ]=]
 )
 
