@@ -35,8 +35,11 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
     log_info(n->ports.log, "stopping");
     const raft_index time_index = machine_timers_record_time(n);
     n->view_stale = true;
-    n->shutdown = (struct node_shutdown_state){
-        .stage = SHUTDOWN_TRANSFER, .time_index = time_index, .timeout_us = timeout_us, .done = done, .ctx = ctx};
+    n->shutdown = (struct node_shutdown_state){.stage = SHUTDOWN_TRANSFER,
+                                               .time_index = time_index,
+                                               .timeout_us = timeout_us,
+                                               .done = done,
+                                               .ctx = ctx};
     set_deadline(n, node_now(n) + timeout_us + transfer_leader_work_grace_us(n));
     node_request_round(n);
 }

@@ -46,7 +46,9 @@ class OneKeySpace(unittest.TestCase):
     def test_watch_from_read_revision_after_restart(self):
         """Patroni does this. After the restart the node has only a snapshot that ends at that
         revision."""
-        revision = self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})["header"]["revision"]
+        revision = self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})["header"][
+            "revision"
+        ]
         leader = self.cluster.wait_settled()
         at = next(i for i, node in enumerate(self.cluster.nodes) if node != leader)
         node = self.cluster.nodes[at]

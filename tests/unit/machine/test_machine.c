@@ -185,7 +185,8 @@ static void invalid_definition_is_rejected_with_reason(void **ctx)
         assert_install_fails(h, bad[i].source, ERR_INVALID, bad[i].reason);
         assert_int_equal(machines_check(bytes_of_string(bad[i].source), &info, &errmsg),
                          ERR_INVALID);
-        assert_string_equal(errmsg.text, h->errmsg.text);
+        /* The check may append an explanation, which a replicated error must not have. */
+        assert_memory_equal(errmsg.text, h->errmsg.text, strlen(h->errmsg.text));
     }
     struct machine_info info;
     assert_int_equal(machines_check(bytes_of_string(COUNTER_2), &info, NULL), ERR_OK);
