@@ -22,7 +22,8 @@ end
 function receiver.check_headers(headers)
   for name, value in pairs(headers) do
     if not name:find "^[%w!#$%%&'*+.^_`|~-]+$" then
-      return "invalid header name; write each header as [NAME] = VALUE" -- The name may hold a secret.
+      -- The name is not quoted, because it may include a secret value.
+      return "invalid header name; write each header as [NAME] = VALUE"
     end
     if value:find "[%c\127]" then
       return ("the value of %s contains a control character"):format(name)

@@ -336,10 +336,13 @@ static enum err check_tls_files(const struct config *c, struct errmsg *errmsg)
         return e;
     }
     e = paths_become_owner(c->data_dir, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
     const struct tls_server_options files = {.certificate_file = c->tls_certificate,
                                              .private_key_file = c->tls_key,
                                              .client_ca_file = c->tls_client_ca};
-    return e == ERR_OK ? tls_server_check_files(&files, errmsg) : e;
+    return tls_server_check_files(&files, errmsg);
 }
 
 static int run_check(const struct start *s)
