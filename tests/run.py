@@ -26,7 +26,7 @@ SYNC_DELAY_US = 10000
 SLOTS = {
     "default": CPUS + 1,
     "slow": CPUS + 1,
-    "real": 5 * CPUS,
+    "real": 6 * CPUS,
     "long": CPUS + 2,
     "explorations": CPUS,
     "interop": CPUS + 2,

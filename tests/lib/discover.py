@@ -10,7 +10,7 @@ import sys
 import unittest
 
 TIMEOUT = 600  # seconds
-CPU_BOUND_SLOTS = 3  # Any other test takes one of the slots that tests/run.py provides.
+CPU_BOUND_SLOTS = 4  # Any other test takes one of the slots that tests/run.py provides.
 
 
 def load(path):
