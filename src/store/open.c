@@ -139,6 +139,7 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
     recovered->base = s->wal.base;
     recovered->last = s->wal.last;
     recovered->committed = s->wal.committed;
+    recovered->is_commit_lost = s->wal.is_commit_lost;
     recovered->snapshot = store_snapshot(s)->last;
     recovered->incoming = s->snapshots.receiver.last;
     recovered->incoming_bytes = s->snapshots.receiver.bytes;

@@ -34,8 +34,12 @@ static void advance_watermark(struct executor_job *job)
     struct wal *w = &p->store->wal;
     /* A leader of an earlier term may lack a committed entry (§5.4.2). Until the current term is
      * durable, a restarted node could follow such a leader, and would report a false conflict. */
-    if (p->commit.current_term <= w->term && p->commit.entry.index > w->committed.index) {
+    const bool is_term_durable = p->commit.current_term <= w->term;
+    if (is_term_durable && p->commit.entry.index > w->committed.index) {
         w->committed = p->commit.entry;
+    }
+    if (is_term_durable && p->commit.has_caught_up) {
+        w->is_commit_lost = false;
     }
     p->outcome.err =
         wal_save_watermark(w, p->syncs ? WATERMARK_SYNCED : WATERMARK_UNSYNCED, &p->outcome.errmsg);

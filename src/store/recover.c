@@ -438,6 +438,9 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
                  log_u64("offset", scan.at), log_u64("last_index", w->last.index));
     }
     if (err == ERR_OK) {
+        /* This must precede the first write, which replaces a slot of the watermark. */
+        w->committed = mark->committed;
+        w->is_commit_lost = mark->is_commit_lost && w->last.index > 0;
         err = make_durable(w, &window, &scan, errmsg);
     }
     window_close(&window);
@@ -558,7 +561,6 @@ enum err wal_recover(struct wal *w, struct errmsg *errmsg)
 {
     struct listing l;
     const struct watermark mark = watermark_read(w->fs, w->uuid);
-    w->committed = mark.committed;
     enum err err = list_segments(w, &l, errmsg);
     if (err == ERR_OK) {
         err = recover_segments(w, &l, &mark, NULL, errmsg);

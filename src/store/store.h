@@ -97,6 +97,9 @@ struct store_recovered {
     /* An entry that was committed shortly before the last process ended, or {0, 0}. The log may no
      * longer contain it. */
     struct store_pos committed;
+    /* The watermark has been damaged or missing since the node last caught up, so `committed` can
+     * be of any age. */
+    bool is_commit_lost;
     /* Snapshot position, or {0, 0}. It lies between base and last and matches the log's term at
      * that index. */
     struct store_pos snapshot;
@@ -171,6 +174,7 @@ void store_poll(struct store *s);
 struct store_commit {
     struct store_pos entry; /* Must be durable. {0, 0} if none is known. */
     uint64_t current_term;  /* Term in which the node knows that the entry is committed. */
+    bool has_caught_up;     /* No earlier process knew of a later committed entry. */
 };
 
 /* Starts checking that the data directory exists and is writable, unless a probe is running. The

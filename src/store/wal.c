@@ -282,7 +282,8 @@ enum err wal_save_watermark(struct wal *w, enum watermark_mode mode, struct errm
                                    .size_bytes = s->size_bytes,
                                    .end_bytes = s->end_bytes,
                                    .last_index = w->last.index,
-                                   .committed = w->committed};
+                                   .committed = w->committed,
+.is_commit_lost = w->is_commit_lost};
     return watermark_write(w->fs, w->uuid, &mark, mode, errmsg);
 }
 

@@ -68,6 +68,7 @@ struct wal {
     size_t runs_capacity;
 
     struct store_pos committed; /* For the watermark. */
+    bool is_commit_lost;        /* Likewise. */
     uint64_t marked_sequence;   /* Last segment that this process has recorded in the watermark. */
 
     struct wal_spare spares[WAL_SPARES_MAX];

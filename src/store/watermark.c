@@ -16,7 +16,10 @@ enum {
     UUID_AT = sizeof magic,
     FIELDS_AT = UUID_AT + STORE_UUID_BYTES,
     CHECK_AT = FIELDS_AT + 7 * 8, /* The fields are seven integers. */
-    USED_BYTES = CHECK_AT + 8,
+    /* The flag needs no checksum: it is set unless all of its bytes are zero, so damage can set it
+     * but is unlikely to clear it. */
+    LOST_AT = CHECK_AT + 8,
+    USED_BYTES = LOST_AT + 8,
 };
 
 static void encode_slot(const uint8_t *uuid, const struct watermark *mark, uint8_t *out)
@@ -31,13 +34,14 @@ static void encode_slot(const uint8_t *uuid, const struct watermark *mark, uint8
     to = put_u64(to, mark->committed.index);
     to = put_u64(to, mark->committed.term);
     ASSERT(to == out + CHECK_AT);
-    put_u64(to, XXH3_64bits(out, CHECK_AT));
+    to = put_u64(to, XXH3_64bits(out, CHECK_AT));
+    put_u64(to, mark->is_commit_lost ? UINT64_MAX : 0);
 }
 
 /* Returns false if the slot is invalid or belongs to another data directory. */
 static bool decode_slot(const uint8_t *uuid, const uint8_t *in, struct watermark *out)
 {
-    uint64_t check;
+    uint64_t check, lost;
     const uint8_t *from = get_u64(in + FIELDS_AT, &out->sequence);
     from = get_u64(from, &out->salt);
     from = get_u64(from, &out->size_bytes);
@@ -45,7 +49,9 @@ static bool decode_slot(const uint8_t *uuid, const uint8_t *in, struct watermark
     from = get_u64(from, &out->last_index);
     from = get_u64(from, &out->committed.index);
     from = get_u64(from, &out->committed.term);
-    get_u64(from, &check);
+    from = get_u64(from, &check);
+    get_u64(from, &lost);
+    out->is_commit_lost = lost != 0;
     return check == XXH3_64bits(in, CHECK_AT) && memcmp(in, magic, sizeof magic) == 0 &&
            memcmp(in + UUID_AT, uuid, STORE_UUID_BYTES) == 0;
 }
@@ -60,18 +66,22 @@ struct watermark watermark_read(const struct fs_port *fs, const uint8_t uuid[STO
     struct watermark latest = {0};
     struct fs_file *file;
     if (fs->v->open(fs->ctx, NAME, FS_READ, &file) != ERR_OK) {
-        return latest;
+        return (struct watermark){.is_commit_lost = true};
     }
+    bool is_damaged = false;
     for (uint64_t i = 0; i < SLOTS; i++) {
         uint8_t slot[USED_BYTES] = {0};
         size_t got;
         struct watermark mark;
-        /* At equal positions the second slot wins, because it receives the later commits. */
-        if (fs->v->read(file, i * SLOT_BYTES, slot, sizeof slot, &got) == ERR_OK &&
-            decode_slot(uuid, slot, &mark) && !is_before(&mark, &latest)) {
+        if (fs->v->read(file, i * SLOT_BYTES, slot, sizeof slot, &got) != ERR_OK ||
+            !decode_slot(uuid, slot, &mark)) {
+            is_damaged = true;
+        } else if (!is_before(&mark, &latest)) {
+            /* At equal positions the second slot wins, because it receives the later commits. */
             latest = mark;
         }
     }
+    latest.is_commit_lost = latest.is_commit_lost || is_damaged;
     fs->v->close(file);
     return latest;
 }

@@ -16,6 +16,9 @@ struct watermark {
     uint64_t end_bytes;         /* End of its records. */
     uint64_t last_index;        /* Last entry, for reporting a loss. */
     struct store_pos committed; /* An entry that is known to be committed, or {0, 0}. */
+    /* Damage may have erased a later committed entry. Reading sets this if a slot is invalid, and
+     * writing preserves it, because the write also removes the evidence. */
+    bool is_commit_lost;
 };
 
 enum watermark_mode {
@@ -26,7 +29,8 @@ enum watermark_mode {
     WATERMARK_UNSYNCED, /* Starts the write, but does not wait for the disk. */
 };
 
-/* Returns the latest valid watermark of the data directory with this UUID, or a zeroed one. */
+/* Returns the latest valid watermark of the data directory with this UUID, or one without a
+ * position. */
 struct watermark watermark_read(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BYTES]);
 /* Overwrites one slot, and creates the file if it is missing. Errors: those of port/fs.h. */
 enum err watermark_write(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BYTES],

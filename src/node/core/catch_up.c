@@ -25,6 +25,11 @@ bool catch_up_is_recovering(const struct node *n)
     return !n->catch_up.done && n->apply.last_applied < n->catch_up.recovered_index;
 }
 
+bool catch_up_is_age_unknown(const struct node *n)
+{
+    return !n->catch_up.done && n->catch_up.is_commit_lost;
+}
+
 void catch_up_limit_replay(struct node *n, raft_index index)
 {
     if (index < n->catch_up.replay_index) {

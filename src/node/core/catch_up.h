@@ -2,7 +2,8 @@
  *
  * A restarted node first *recovers its state*: it applies the log up to the committed entry in the
  * watermark (store/watermark.h), for which it needs no leader. That entry is a few seconds old, so
- * the state may still be older than replies sent before the restart.
+ * the state may still be older than replies sent before the restart. If the watermark is damaged,
+ * the age of the state is unknown.
  *
  * The node has *caught up* once it has applied the commit index first reported by the leader and an
  * entry from that leader's term (§8), and the built-in state machine is installed.
@@ -22,6 +23,7 @@ struct node;
 
 struct catch_up {
     bool done;
+    bool is_commit_lost; /* See store_recovered. */
     raft_term term;   /* Term of the most recent leader. */
     raft_index index; /* Highest commit index that any leader reported in its first append. */
     raft_index recovered_index; /* Commit index at startup. */
@@ -34,6 +36,8 @@ void catch_up_on_message(struct node *n, const struct raft_message *m);
 /* Returns true until the node has either recovered its state or caught up. Its state can then be as
  * old as its snapshot. */
 bool catch_up_is_recovering(const struct node *n);
+/* Returns true if the state may be as old as the snapshot until the node has caught up. */
+bool catch_up_is_age_unknown(const struct node *n);
 /* Declares that the entries after index are new. Must be called before they are applied. */
 void catch_up_limit_replay(struct node *n, raft_index index);
 /* Checks whether the node has caught up. */

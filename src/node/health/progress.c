@@ -184,6 +184,16 @@ void health_check_log(struct node *n, struct problems *out)
     if (raft_leader(n->raft) != 0 && !node_has_caught_up(n)) {
         problems_add(out, PROBLEM_CATCHING_UP, "", "node is catching up after startup");
     }
+    if (catch_up_is_age_unknown(n)) {
+        struct problem *p = problems_add(
+            out, PROBLEM_STORAGE_DAMAGED, "watermark",
+            "%s/watermark was damaged or missing, so the node's state may lack recent changes, and "
+            "it accepts no token until it has caught up with a leader",
+            n->ports.fs->v->path(n->ports.fs->ctx));
+        p->severity = SEVERITY_WARNING;
+        problem_set_remedy(p, "Start the other nodes, and check this disk. Until then, run "
+                              "commands as root on this host, where they need no token");
+    }
 }
 
 void health_check_scripts(struct node *n, struct problems *out)

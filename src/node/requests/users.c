@@ -205,7 +205,7 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
                           struct user *out, struct errmsg *errmsg)
 {
     /* The snapshot can contain a token that was revoked long ago. */
-    if (catch_up_is_recovering(n)) {
+    if (catch_up_is_recovering(n) || catch_up_is_age_unknown(n)) {
         return postpone_verification(errmsg);
     }
     enum err e = ERR_OK;

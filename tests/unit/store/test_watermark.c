@@ -126,6 +126,60 @@ static void damaged_watermark_never_stops_a_node(void **state)
     rig_close(&r);
 }
 
+static void damage_is_remembered_until_the_node_has_caught_up(void **state)
+{
+    (void)state;
+    enum { FIRST_SLOT, SECOND_SLOT, TRUNCATED, DELETED, KINDS };
+    for (int kind = 0; kind < KINDS; kind++) {
+        struct rig r;
+        open_filled_store(&r, 1);
+        probe(&r, 20, 1);
+        rig_crash(&r, true);
+        rig_must_open(&r);
+        assert_false(r.recovered.is_commit_lost);
+        rig_drop(&r);
+        if (kind == DELETED) {
+            delete_file(&r, "watermark");
+        } else if (kind == TRUNCATED) {
+            truncate_file(&r, "watermark", 4096);
+        } else {
+            assert_true(sim_fs_flip(r.sim, "watermark", kind == FIRST_SLOT ? 70 : 4096 + 70, 1));
+        }
+        /* The first process repairs one slot, and the second one both. */
+        for (int restart = 0; restart < 3; restart++) {
+            rig_must_open(&r);
+            assert_true(r.recovered.is_commit_lost);
+            if (restart > 0) {
+                probe(&r, 20, 1);
+            }
+            rig_crash(&r, true);
+        }
+        rig_must_open(&r);
+        store_probe(r.store, (struct store_commit){.entry = {.index = 25, .term = 1},
+                                                   .current_term = 1,
+                                                   .has_caught_up = true});
+        rig_run(&r);
+        rig_crash(&r, true);
+        rig_must_open(&r);
+        assert_false(r.recovered.is_commit_lost);
+        assert_int_equal(r.recovered.committed.index, 25);
+        rig_close(&r);
+    }
+}
+
+static void empty_log_has_no_commit_to_lose(void **state)
+{
+    (void)state;
+    struct rig r;
+    rig_init(&r, 1, false);
+    for (int restart = 0; restart < 3; restart++) {
+        rig_must_open(&r);
+        assert_false(r.recovered.is_commit_lost);
+        rig_crash(&r, true);
+    }
+    rig_close(&r);
+}
+
 static void truncated_spare_is_no_truncated_segment(void **state)
 {
     (void)state;
@@ -150,6 +204,8 @@ int main(void)
         cmocka_unit_test(commit_is_remembered_once_its_term_is_durable),
         cmocka_unit_test(outdated_watermark_is_accepted),
         cmocka_unit_test(damaged_watermark_never_stops_a_node),
+        cmocka_unit_test(damage_is_remembered_until_the_node_has_caught_up),
+        cmocka_unit_test(empty_log_has_no_commit_to_lose),
         cmocka_unit_test(truncated_spare_is_no_truncated_segment),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
