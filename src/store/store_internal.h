@@ -159,6 +159,8 @@ struct save_job {
     } step;
     struct changes_writer changes;
     struct snapshot_writer writer;
+    bool has_started;         /* The disk thread has run the first step. */
+    uint64_t log_start_bytes; /* wal.appended_bytes at that step. */
     bool canceled;
     bool overwrites;  /* The snapshot replaces a damaged one with the same index. */
     enum err verdict; /* Result to report after SAVE_DISCARD or SAVE_NOTHING. */

@@ -331,6 +331,7 @@ enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes
         return err;
     }
     w->batch++;
+    w->appended_bytes += *bytes;
     for (size_t i = 0; i < count; i++) {
         index_write(w, &writes[i], &offset);
     }

@@ -59,6 +59,8 @@ struct wal {
     struct fs_file *file; /* Active segment. */
     uint64_t batch;       /* number of the last batch */
 
+    uint64_t appended_bytes; /* Size of all batches of this process. */
+
     uint64_t term;
     uint64_t vote;
     struct store_pos base; /* Last compacted entry, or {0, 0}. */

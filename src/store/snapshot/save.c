@@ -1,4 +1,7 @@
-/* Saves a snapshot as a sequence of short disk jobs, so that log writes can run between them. */
+/* Saves a snapshot as a sequence of short disk jobs, so that log writes can run between them.
+ *
+ * The log cannot be compacted until the save is complete. A save therefore writes at least twice the
+ * bytes that the log takes meanwhile, which limits the log's growth to half the size of the state. */
 #include "base/assert.h"
 #include "store/store_internal.h"
 
@@ -33,19 +36,35 @@ static void publish(struct save_job *j)
     }
 }
 
+/* Returns true if the current file needs another step before the log may be written again. */
+static bool is_behind_log(const struct save_job *j)
+{
+    const uint64_t saved_bytes = j->changes.written_bytes + j->writer.written_bytes;
+    const uint64_t log_bytes = j->store->wal.appended_bytes - j->log_start_bytes;
+    return j->outcome.err == ERR_OK && !j->complete && saved_bytes < 2 * log_bytes;
+}
+
 static void save_run(struct executor_job *job)
 {
     struct save_job *j = (struct save_job *)job;
+    if (!j->has_started) {
+        j->has_started = true;
+        j->log_start_bytes = j->store->wal.appended_bytes;
+    }
     j->outcome.err = ERR_OK;
     switch (j->step) {
     case SAVE_CHANGES:
-        j->outcome.err = changes_writer_step(&j->changes, &j->complete, &j->outcome.errmsg);
+        do {
+            j->outcome.err = changes_writer_step(&j->changes, &j->complete, &j->outcome.errmsg);
+        } while (is_behind_log(j));
         if (j->outcome.err != ERR_OK) {
             changes_writer_discard(&j->changes);
         }
         break;
     case SAVE_WRITE:
-        j->outcome.err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
+        do {
+            j->outcome.err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
+        } while (is_behind_log(j));
         break;
     case SAVE_PUBLISH:
         publish(j);
@@ -168,6 +187,7 @@ void store_save(struct store *s, struct store_save *save)
     ASSERT(s->snapshots.enabled);
     ASSERT(!store_saving(s));
     j->request = save;
+    j->has_started = false;
     j->canceled = false;
     j->outcome = (struct store_job_outcome){.err = ERR_OK};
     j->overwrites = s->damage.in_snapshot && store_snapshot(s)->last.index == save->last.index;

@@ -70,6 +70,40 @@ static void write_waits_for_at_most_one_save_job(void **unused)
     state_free(state);
 }
 
+/* The documented size of the data directory depends on this. */
+static void log_grows_by_half_of_the_state_during_a_save(void **unused)
+{
+    (void)unused;
+    enum { ENTRY_BYTES = 1 << 20 };
+    struct rig r;
+    rig_init(&r, 1, false);
+    rig_with_snapshots(&r);
+    r.options.segment_bytes = 2 * ENTRY_BYTES;
+    rig_must_open(&r);
+    rig_vote(&r, 1, 2, 1);
+    rig_write(&r, 2, 1, 10, 2, 100);
+    rig_run(&r);
+    struct state *state = state_new();
+    state_fill(state, 0, 1000, 12000);
+    struct saving saving;
+    saving_begin(&saving, &r, state, at_10);
+    uint64_t seq = r.durable_seq, index = 11;
+    while (saving.done == 0) {
+        if (r.durable_seq == seq) {
+            rig_write(&r, ++seq, index++, 1, 2, ENTRY_BYTES);
+        }
+        assert_true(rig_step(&r));
+    }
+    assert_int_equal(saving.save.err, ERR_OK);
+    /* One batch can precede the first step, and one each the last sync and the publication. */
+    assert_in_range((index - 11) * ENTRY_BYTES, 3 * ENTRY_BYTES,
+                    store_snapshot(r.store)->bytes / 2 + 3 * ENTRY_BYTES);
+    saving_end(&saving);
+    rig_run(&r);
+    rig_close(&r);
+    state_free(state);
+}
+
 static void save_and_load_use_bounded_memory(void **unused)
 {
     (void)unused;
@@ -343,6 +377,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(write_waits_for_at_most_one_save_job),
+        cmocka_unit_test(log_grows_by_half_of_the_state_during_a_save),
         cmocka_unit_test(save_and_load_use_bounded_memory),
         cmocka_unit_test(save_on_full_disk_keeps_old_snapshot_and_is_retryable),
         cmocka_unit_test(incoming_snapshot_is_dropped_when_disk_is_full),
