@@ -237,10 +237,11 @@ void snapshot_take_round(struct node *n)
     if ((!requested && !is_due(n)) || !can_take_snapshot(n)) {
         return;
     }
-    /* Wait until the applied entries are locally durable, because recovery requires the log to
-     * reach the snapshot. */
+    /* The store publishes a snapshot only when the log has reached it. Waiting for that here would
+     * be endless on a disk that always lags behind the majority. On a full disk, however, the log
+     * may never get there. */
     raft_status(n->raft, &n->status);
-    if (n->apply.last_applied <= n->status.durable_index) {
+    if (n->apply.last_applied <= n->status.durable_index || !refusal_is_disk_full(n)) {
         take_snapshot(n);
     }
 }

@@ -24,11 +24,11 @@ static void publish(struct save_job *j)
         j->outcome.err = ERR_EXISTS; /* A newer snapshot was installed in the meantime. */
         return;
     }
-    /* If the entry is still queued, save_done() submits this step again, behind the log write. */
-    if (w->last.index < last.index) {
+    /* If the entry is still queued, save_done() submits this step again, behind the log write. That
+     * write may have to replace an entry of another term. */
+    if (w->last.index < last.index || wal_index_term(w, last.index) != last.term) {
         return;
     }
-    ASSERT(wal_index_term(w, last.index) == last.term);
     j->outcome.err = snapshot_writer_publish(&j->writer, &j->outcome.errmsg);
     j->published = j->outcome.err == ERR_OK;
     if (j->published) {

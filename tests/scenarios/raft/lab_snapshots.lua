@@ -135,3 +135,18 @@ t.describe("snapshots", function()
     lab.commit(c, next_command(), 3)
   end, options)
 end)
+
+for _, role in ipairs { "leader", "follower" } do
+  t.it(("a %s whose disk always lags behind the commits takes snapshots"):format(role), function()
+    local c <close> = t.cluster { snapshot = { bytes = LOG_BYTES_MAX } }
+    c:start()
+    local leader = c:wait_leader()
+    local slow = role == "leader" and leader or c:node(leader.id % 3 + 1)
+    c:disk(slow.id, "slow", { ms = 30 })
+    for i = 1, 400 do
+      t.ok(leader:propose("kv", "set", { key = "k", value = i }))
+    end
+    local status = t.ok(slow:status())
+    t.gt(status.snapshot.index, status.last_applied / 4)
+  end, { modes = { "sim" } })
+end
