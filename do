@@ -501,7 +501,7 @@ do_bench_program() {
     # shellcheck disable=SC2086
     [ -z "$packages" ] || install_servers $packages
     [ "$name" != jobs ] || use_node # for BullMQ
-    build_benches moonkeeper bench_load
+    build_benches moonkeeper bench_load delay_syncs
     exec python3 "tests/bench/$name.py" build-bench/moonkeeper "$@"
 }
 
