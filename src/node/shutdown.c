@@ -57,7 +57,7 @@ static bool awaits_next_leader(const struct node *n)
 /* Starts a transfer if this node leads. Returns true if the shutdown need not wait for one. */
 static bool try_hand_over(struct node *n, raft_id target)
 {
-    if (n->is_removed || !transfer_has_successor(n, 0)) {
+    if (n->is_removed || !transfer_has_successor(n)) {
         return true;
     }
     if (!node_is_leader(n)) {

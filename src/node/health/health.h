@@ -95,6 +95,8 @@ void health_check_scripts(struct node *n, struct problems *out);
 uint64_t health_link_timeout_us(const struct node *n);
 /* Returns true if either direction of the link has been silent for that long. */
 bool health_link_has_failed(const struct node *n, const struct peer_link *link);
+/* Returns true if the status lists the peer as unreachable, even if only as a warning. */
+bool health_is_unreachable(const struct node *n, const struct peer_link *link);
 /* Updates the time for which each link has been silent, and sends a report to each peer. */
 void health_sample_links(struct node *n);
 /* Sends a report at once, so that a peer can check its clock before it becomes the leader. */

@@ -161,15 +161,22 @@ bool health_link_has_failed(const struct node *n, const struct peer_link *link)
     return get_silence_us(link) >= health_link_timeout_us(n);
 }
 
+bool health_is_unreachable(const struct node *n, const struct peer_link *link)
+{
+    struct transport_error error;
+    return transport_find_error(n->ports.transport, link->id, &error) ||
+           health_link_has_failed(n, link);
+}
+
 /* Reports a link that has failed, or that the transport knows to be down. The latter is only a
  * warning until the link has also been silent for too long. */
 static void check_link(struct node *n, const struct peer_link *link, struct problems *out)
 {
-    struct transport_error error;
-    bool is_down = transport_find_error(n->ports.transport, link->id, &error);
-    if (!is_down && !health_link_has_failed(n, link)) {
+    if (!health_is_unreachable(n, link)) {
         return;
     }
+    struct transport_error error;
+    bool is_down = transport_find_error(n->ports.transport, link->id, &error);
     const char *name = members_name(n, link->id);
     if (is_down && error.err == ERR_VERSION) {
         problems_add(out, PROBLEM_PEER_OUTDATED, name, "%s runs an incompatible release: %s", name,

@@ -36,7 +36,7 @@ raft_index refusal_last_storable_index(struct node *n)
 
 bool refusal_is_isolated(struct node *n)
 {
-    return n->is_removed || (members_current(n)->count > 1 && !transfer_has_successor(n, 0));
+    return n->is_removed || (members_current(n)->count > 1 && !transfer_has_successor(n));
 }
 
 bool refusal_is_shutting_down(struct node *n)

@@ -8,8 +8,6 @@
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
-enum { LONG_GRACE_US = 10000000 }; /* Work with a longer grace period counts as slow to stop. */
-
 bool transfer_has_leader_work(const struct node *n)
 {
     return n->scripts != NULL && script_host_has_leader_work(n->scripts);
@@ -31,12 +29,11 @@ static bool is_connected_voter(struct node *n, const struct membership_member *m
     return m->voter && link != NULL && link->up;
 }
 
-bool transfer_has_successor(struct node *n, raft_id target)
+bool transfer_has_successor(struct node *n)
 {
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
-        if ((target == 0 || members->at[i].id == target) &&
-            is_connected_voter(n, &members->at[i])) {
+        if (is_connected_voter(n, &members->at[i])) {
             return true;
         }
     }
@@ -144,6 +141,37 @@ static void reject_transfer(struct node *n, node_reply_fn reply, void *ctx, enum
     node_reply_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
 }
 
+/* Checks that the target or, if it is 0, any other voter can take over. A voter that is still
+ * connecting gets its chance. Errors: NOT_FOUND, REJECTED. */
+static enum err check_target(struct node *n, raft_id target, struct errmsg *errmsg)
+{
+    if (peers_has_withdrawn(n, target)) {
+        return err_format(errmsg, ERR_REJECTED,
+                          "cannot transfer leadership: the state of the target has diverged. "
+                          "Run moonkeeper status for the remedy");
+    }
+    bool has_voter = false;
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[i];
+        const struct peer_link *link = peers_find(n, m->id); /* NULL for this node */
+        if (link == NULL || !m->voter || (target != 0 && m->id != target)) {
+            continue;
+        }
+        if (!health_is_unreachable(n, link)) {
+            return ERR_OK;
+        }
+        has_voter = true;
+    }
+    if (!has_voter) {
+        return err_format(errmsg, ERR_NOT_FOUND, "cannot transfer leadership: no such voter");
+    }
+    return err_format(errmsg, ERR_REJECTED,
+                      "cannot transfer leadership: %s is unreachable. Run moonkeeper status for "
+                      "the remedy",
+                      target != 0 ? members_name(n, target) : "every other voter");
+}
+
 void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                     void *ctx)
 {
@@ -160,19 +188,11 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         confirm_leadership(n, timeout_us, reply, ctx);
         return;
     }
-    if (peers_has_withdrawn(n, target)) {
-        reject_transfer(n, reply, ctx, ERR_REJECTED,
-                        "cannot transfer leadership: the state of the target has diverged. "
-                        "Run moonkeeper status for the remedy");
-        return;
-    }
-    /* The leader-only work stops before the core looks for the target. If that is quick, a target
-     * that is not connected yet gets its chance. Work that is slow to stop is not interrupted for a
-     * transfer that will probably fail. */
-    if (transfer_has_leader_work(n) && transfer_grace_us(n) > LONG_GRACE_US &&
-        !transfer_has_successor(n, target)) {
-        reject_transfer(n, reply, ctx, ERR_NOT_FOUND,
-                        "cannot transfer leadership: the target must be a connected voter");
+    /* Even a transfer that fails interrupts the leader-only work, so a hopeless one must not begin. */
+    struct errmsg errmsg;
+    const enum err e = check_target(n, target, &errmsg);
+    if (e != ERR_OK) {
+        reject_transfer(n, reply, ctx, e, errmsg.text);
         return;
     }
     *t = (struct transfer){

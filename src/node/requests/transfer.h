@@ -39,8 +39,8 @@ uint64_t transfer_grace_us(const struct node *n);
 bool transfer_has_leader_work(const struct node *n);
 /* Returns transfer_grace_us() if there is leader-only work, and otherwise 0. */
 uint64_t transfer_leader_work_grace_us(const struct node *n);
-/* Returns true if the target is a connected voter or, if it is 0, if any other voter is. */
-bool transfer_has_successor(struct node *n, raft_id target);
+/* Returns true if another voter is connected. */
+bool transfer_has_successor(struct node *n);
 /* Completes the active transfer if another node leads, and fails it if this node was reelected. */
 void transfer_leader_changed(struct node *n);
 /* Handles the Raft core's note that it has given up on the transfer. */

@@ -207,3 +207,25 @@ t.describe("the warning of frequent elections [slow]", function()
     end
   end, LONG)
 end)
+
+for fault, inject in pairs {
+  stopped = function()
+    c:stop(3)
+  end,
+  ["cut off"] = function()
+    c:isolate(3)
+  end,
+} do
+  t.it("an operator's transfer to a node that is " .. fault .. " stops no work", function()
+    start()
+    c:program "work"
+    local config = { programs = { { name = "work", argv = { "work" } } } }
+    t.ok(c:deploy("leader", "bundled:leader", { config = config, trial_ms = 0 }))
+    inject()
+    c:run_for(6000)
+    local _, err = c:transfer(3)
+    t.match(err.message, "n3 is unreachable")
+    c:run_for(2000)
+    t.eq(#c:programs "work", 1)
+  end)
+end
