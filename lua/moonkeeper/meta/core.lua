@@ -351,9 +351,10 @@ function core.health.report_loop(...) end
 ---@return any ...
 function core.health.retry_times(...) end
 
--- health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports that the callback fn is failing.
--- The report begins after_ms from now and ends for_ms from now, or when the current task ends or calls
--- this function again. A call without fn only ends the previous report. (src/script/api/health.c)
+-- health.set_failing(fn?, cause?, after_ms?, for_ms?, name?, remedy?): reports that the callback fn is
+-- failing. The report begins after_ms from now and ends for_ms from now, or when the current task ends
+-- or calls this function again. A call without fn only ends the previous report.
+-- (src/script/api/health.c)
 ---@return any ...
 function core.health.set_failing(...) end
 

@@ -10,8 +10,8 @@
 -- *public text* of an error is what `status` may show without revealing the app's secrets.
 local core = require "moonkeeper.core"
 
--- set_failing(fn, cause, after_ms, for_ms, name) shows a problem from after_ms until for_ms from
--- now, in place of the previous one of this task. Without arguments, it clears the problem.
+-- set_failing(fn, cause, after_ms, for_ms, name, remedy) shows a problem from after_ms until for_ms
+-- from now, in place of the previous one of this task. Without arguments, it clears the problem.
 local set_failing = core.health.set_failing
 local describe_error = core.health.describe_error
 local traceback = debug.traceback
@@ -36,7 +36,8 @@ end
 ---@param text string Public text of the error, as returned by try().
 ---@param since_ms integer Time of the first failure.
 ---@param opts table? `for_ms` is the time from now after which the problem ends by itself. `key` is what
---- the call was for. `name` replaces the line of fn in the subject of the problem.
+--- the call was for. `name` replaces the line of fn in the subject of the problem, and `remedy`
+--- its default remedy.
 function callback.report(fn, text, since_ms, opts)
   opts = opts or {}
   local key = opts.key
@@ -46,7 +47,8 @@ function callback.report(fn, text, since_ms, opts)
     ("keeps failing%s: %s"):format(subject, text),
     math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()),
     opts.for_ms,
-    opts.name
+    opts.name,
+    opts.remedy
   )
 end
 

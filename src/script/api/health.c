@@ -120,7 +120,7 @@ static int health_clear(lua_State *L)
     return 0;
 }
 
-/* health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports that the callback fn is failing.
+/* health.set_failing(fn?, cause?, after_ms?, for_ms?, name?, remedy?): reports that the callback fn is failing.
  * The report begins after_ms from now and ends for_ms from now, or when the current task ends or calls
  * this function again. A call without fn only ends the previous report. */
 static int health_set_failing(lua_State *L)
@@ -133,6 +133,7 @@ static int health_set_failing(lua_State *L)
         problem.from_us = api_opt_deadline_us(L, 3);
         problem.until_us = api_opt_deadline_us(L, 4);
         text_copy(problem.name, sizeof problem.name, luaL_optstring(L, 5, ""));
+        text_copy(problem.remedy, sizeof problem.remedy, luaL_optstring(L, 6, ""));
     }
     failure_set_callback_problem(problem.app->host->current, is_failing ? &problem : NULL);
     return 0;

@@ -301,9 +301,14 @@ static void report_callbacks(const struct script_host *host, struct problems *ou
             snprintf(subject, sizeof subject, "%s/%s:%d", p->app->name, p->origin.file,
                      p->origin.line);
         }
-        if (is_callback_reported(p) && problems_find(out, PROBLEM_HOOK_FAILING, subject) == NULL) {
+        if (!is_callback_reported(p) || problems_find(out, PROBLEM_HOOK_FAILING, subject) != NULL) {
+            continue;
+        }
+        struct problem *problem =
             problems_add(out, PROBLEM_HOOK_FAILING, subject, "app \"%s\": the function at %s:%d %s",
                          p->app->name, p->origin.file, p->origin.line, p->cause);
+        if (p->remedy[0] != 0) {
+            problem_set_remedy(problem, "%s", p->remedy);
         }
     }
 }

@@ -80,7 +80,8 @@ struct callback_problem {
     struct task_location origin; /* definition of the function */
     char name[128];              /* replaces the origin in the subject, unless it is empty */
     char cause[400];
-    uint64_t from_us, until_us; /* period in which it is reported */
+    char remedy[200 + SCRIPT_NAME_MAX]; /* replaces the default remedy, unless it is empty */
+    uint64_t from_us, until_us;         /* period in which it is reported */
 };
 
 /* Replaces the problem of the task's callback with a copy of `problem`, or removes it for NULL. */

@@ -1,4 +1,5 @@
 -- A timer with the option `durable` keeps its due time when its work restarts.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local source_app = require "lib.source_app"
 local t = require "moonkeeper.test"
@@ -311,6 +312,57 @@ for _, work in ipairs { "while_leader", "singleton" } do
     c:program("send", { run_ms = 10 })
     c:run_for(20000)
     t.eq(count_reports(), 0, "its delay starts over")
+  end, LONG)
+end
+
+local function give_order(suffix, record)
+  t.ok(c:propose("kv", "set", { key = "mk.control/singleton/digest/" .. suffix, value = record }))
+end
+
+local function restart_app()
+  for _, node in ipairs(c:nodes()) do
+    t.ok(
+      core.request("node_call", c.number, 1, "app_restart", { "n" .. node.id, "app", false, 30000 })
+    )
+  end
+end
+
+local function find_remedy()
+  for _, node in ipairs(c:nodes()) do
+    for _, problem in ipairs(t.ok(node:status()).problems) do
+      if problem.code == "hook_failing" then
+        return problem.remedy, node
+      end
+    end
+  end
+end
+
+local function find_due_ms(node)
+  local reply = t.ok(core.request("node_call", c.number, 1, "app_tasks", { "n" .. node.id, "app" }))
+  for _, task in ipairs(reply.tasks) do
+    if task.wait == "next tick" then
+      return task.due_ms
+    end
+  end
+end
+
+for _, case in ipairs {
+  { "apps restart", "while_leader", restart_app },
+  { "apps restart", "singleton", restart_app },
+  { "singletons restart", "singleton", give_order, "order", {} },
+  { "singletons reset", "singleton", give_order, "reset", { reset = "digest" } },
+} do
+  t.it(("in mk.%s shows its delay, which %s ends [slow]"):format(case[2], case[1]), function()
+    local _ <close> = start_backoff(function()
+      deploy(case[2], 150)
+    end)
+    local remedy, node = find_remedy()
+    t.match(remedy, "repeated at %d+%-%d+%-%d+T[%d:]+Z%. .* run moonkeeper apps restart app$")
+    t.le(math.abs(find_due_ms(node) - 34000), 3000)
+    c:program("send", { run_ms = 10 })
+    case[3](table.unpack(case, 4))
+    c:run_for(3000)
+    t.eq({ #c:programs "send", count_reports() }, { 8, 0 })
   end, LONG)
 end
 

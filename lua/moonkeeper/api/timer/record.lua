@@ -4,7 +4,8 @@
 --
 -- A failed call restarts the work, possibly on another node. Until a call succeeds, the state
 -- therefore describes the failures, so that each start of the timer continues their report and
--- their backoff.
+-- their backoff. A new version of the app ends the backoff, and so does an operator who restarts the
+-- app (apps/manager/timer_keys.lua), or who restarts or resets the singleton.
 --
 -- A request that fails is repeated by the timer's task. If it failed the work instead, the restart
 -- would repeat a call that has succeeded.
@@ -15,6 +16,7 @@ local error_text = require "moonkeeper.util.error_text"
 local kv = require "moonkeeper.api.kv"
 local lease = require "moonkeeper.api.lease"
 local raft = require "moonkeeper.api.raft"
+local task = require "moonkeeper.api.task"
 local watch_sharing = require "moonkeeper.api.timer.sharing"
 
 local RETRY_MS = 1000
@@ -37,6 +39,7 @@ local _, ERROR_AFTER_MS = core.health.retry_times(1)
 ---@field app_version integer?
 ---@field count integer
 ---@field last_ms integer Cluster time of the last failure.
+---@field token integer? Token of the holder at that time.
 
 ---@class timer.Record
 ---@field name string
@@ -49,6 +52,7 @@ local _, ERROR_AFTER_MS = core.health.retry_times(1)
 ---@field state timer.State
 ---@field has_failed boolean? True if the last call of this timer has failed.
 ---@field reporter mk.Task? See report().
+---@field retry_wall_ms integer? Time of the next call, during a backoff.
 local Record = {}
 Record.__index = Record
 
@@ -82,10 +86,22 @@ local function decode(value)
   return math.type(state.time_ms) == "integer" and state or nil
 end
 
+-- Returns the remedy of a timer that waits to repeat a failed call, or else nil.
+local function format_remedy(self)
+  if not self.retry_wall_ms then
+    return nil
+  end
+  return (
+    "See moonkeeper apps logs, and fix the cause. The call is repeated at %s. To repeat it now, "
+    .. "run moonkeeper apps restart %s"
+  ):format(os.date("!%Y-%m-%dT%H:%M:%SZ", self.retry_wall_ms // 1000), core.info().app)
+end
+
 -- Reports the error for as long as the current task runs. After a failed call, the report must
 -- bridge the pause before the restart, unless a call succeeds on another node.
 local function report(self)
-  callback.report(self.fn, self.state.error, core.now_ms() - ERROR_AFTER_MS)
+  local opts = { remedy = format_remedy(self) }
+  callback.report(self.fn, self.state.error, core.now_ms() - ERROR_AFTER_MS, opts)
   core.wait_task(self.task)
   local until_ms = core.now_ms() + RESTART_MS
   while self.has_failed and core.now_ms() < until_ms do
@@ -119,13 +135,22 @@ function Record:store(time_ms)
   end)
 end
 
--- Returns the timer.Backoff that applies to the app's current version, or nil.
+-- Returns the log index at which an operator has last restarted or reset the work, or 0.
+local function find_operator_index(self)
+  local singleton = type(self.holder) == "table" and self.holder.singleton
+  return singleton and math.max(singleton.order_version, singleton.reset_version) or 0
+end
+
+-- Returns the timer.Backoff, unless a deployment or an operator has ended it.
 local function find_backoff(self)
   local backoff = self.state.backoff
-  if backoff and backoff.app_version == core.info().app_version then
-    return backoff
+  if not backoff or backoff.app_version ~= core.info().app_version then
+    return nil
   end
-  return nil
+  if backoff.token and backoff.token < find_operator_index(self) then
+    return nil
+  end
+  return backoff
 end
 
 --- Records a failed call with the public text of its error. The write is not repeated, because that
@@ -144,6 +169,7 @@ function Record:store_failure(text)
     app_version = core.info().app_version,
     count = earlier and earlier.count + 1 or 1,
     last_ms = now_ms,
+    token = self.holder.token,
   }
   self.has_failed = true
   set_state(self, state)
@@ -172,6 +198,17 @@ function Record:open()
   return math.max(0, core.cluster_time_ms() - self.state.time_ms)
 end
 
+-- Sets the event when the backoff has been ended. Neither a reset nor a deployment of new settings
+-- has to restart the work.
+local function watch_backoff(self, ended)
+  while find_backoff(self) do
+    core.sleep(RETRY_MS)
+    -- Leader-only work that merely waits has not recovered, or it would never leave a broken host.
+    core.reset_tenure_age()
+  end
+  ended:set()
+end
+
 --- Waits until a failed call may be repeated. The delay doubles with each failure, up to max_ms.
 function Record:back_off(max_ms)
   local backoff = find_backoff(self)
@@ -180,14 +217,20 @@ function Record:back_off(max_ms)
   end
   -- An interval need not be an integer, so it is applied separately.
   local delay_ms = math.min(max_ms, backoff_ms(BACKOFF_MIN_MS, math.maxinteger, backoff.count))
-  local elapsed_ms = math.max(0, core.cluster_time_ms() - backoff.last_ms)
-  local until_ms = core.now_ms() + delay_ms - elapsed_ms
-  -- A deployment of new settings can change the version without restarting the work.
-  while core.now_ms() < until_ms and find_backoff(self) do
-    core.sleep_until(math.min(until_ms, core.now_ms() + RETRY_MS))
-    -- Leader-only work that merely waits has not recovered, or it would never leave a broken host.
-    core.reset_tenure_age()
+  local left_ms = math.ceil(delay_ms - math.max(0, core.cluster_time_ms() - backoff.last_ms))
+  if left_ms <= 0 then
+    return
   end
+  self.retry_wall_ms = core.wall_ms() + left_ms
+  set_state(self, self.state)
+  -- The timer's task waits only once, so that `apps tasks` shows when the call is due.
+  local ended = task.event()
+  local watcher = core.spawn(watch_backoff, self, ended)
+  ended:wait(left_ms)
+  watcher:cancel "the backoff has ended"
+  core.reset_tenure_age()
+  self.retry_wall_ms = nil
+  set_state(self, self.state)
 end
 
 --- Keeps a restart of the whole cluster from setting cluster time back. An idle cluster saves that

@@ -6,6 +6,7 @@ local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.deploy.references"
 local restarts = require "moonkeeper.apps.manager.restarts"
+local timer_keys = require "moonkeeper.apps.manager.timer_keys"
 
 local function fail(code, message, ...)
   return nil, core.error(code, message:format(...))
@@ -80,6 +81,7 @@ function methods.app_console(request)
 end
 
 function methods.app_restart(request)
+  timer_keys.end_backoffs(request.app)
   return restarts.request(request.app, request.is_fresh)
 end
 
