@@ -420,7 +420,8 @@ local function conclude_program(self, result)
   result.code = status.code
   result.signal = status.signal
   result.output = self.process:tail()
-  if not result.error and exec.find_sandbox_hint(self.process) then
+  local has_hint = status.leftovers and status.code ~= 0 or exec.find_sandbox_hint(self.process)
+  if not result.error and has_hint then
     result.error = program.describe_exit(status, self.process)
   end
   -- tail() returns `recent` unchanged only if that is all of the output.

@@ -2,6 +2,7 @@
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
+local exit_status = require "moonkeeper.api.exec.exit_status"
 local names = require "moonkeeper.util.names"
 local slots = require "moonkeeper.work.slots"
 
@@ -182,7 +183,7 @@ function program.describe_exit(status, process)
     return nil
   end
   local hint = process and exec.find_sandbox_hint(process)
-  local text = "exited with code " .. status.code
+  local text = exit_status.note_leftovers("exited with code " .. status.code, status)
   if hint then
     return text .. "; " .. hint
   end

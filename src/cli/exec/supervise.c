@@ -271,6 +271,11 @@ static int report_outcome(const struct run *r, const char *program)
         report_failure(hold, ERR_NOT_FOUND, errmsg.text);
         return e == ERR_NOT_FOUND ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
     }
+    const bool has_stopped_leftovers = end->pid == 0 && end->name[0] != 0;
+    if (has_stopped_leftovers && supervise_can_log()) {
+        fprintf(stderr, "moonkeeper: the processes that the command left behind were stopped, so "
+                        "run a daemon in the foreground\n");
+    }
     return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
 }
 

@@ -211,6 +211,11 @@ class LockTest(WorkerTest):
             "all locks must be released",
         )
 
+    def test_processes_that_are_left_behind_are_reported(self):
+        for script, is_reported in ("sleep 600 &", True), ("sleep 0 & wait", False):
+            code, _, err = self.run_command("lock", "job", "--", "sh", "-c", script)
+            self.assertEqual((code, "left behind were stopped" in err), (0, is_reported), err)
+
     def test_wait_timeout_reports_the_holder(self):
         holder = self.start_worker(self.LOCK)
         self.wait_for_worker()

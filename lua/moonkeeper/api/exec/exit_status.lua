@@ -5,8 +5,20 @@ local PARTIAL_TEXT <const> = true
 
 local exit_status = {}
 
+--- Returns the description of an exit, with a note if the program has left processes behind.
+---@param text string
+---@param result { leftovers: string? }
+---@return string
+function exit_status.note_leftovers(text, result)
+  if not result.leftovers then
+    return text
+  end
+  return text
+    .. "; the processes that it left behind were stopped, so run a daemon in the foreground"
+end
+
 --- Returns nil after a success.
----@param result { code: integer?, signal: string?, timed_out: boolean? }
+---@param result { code: integer?, signal: string?, timed_out: boolean?, leftovers: string? }
 ---@return string?
 function exit_status.describe_failure(result)
   if result.timed_out then
@@ -16,7 +28,7 @@ function exit_status.describe_failure(result)
   elseif not result.code then
     return "the program was abandoned"
   elseif result.code ~= 0 then
-    return "the program exited with code " .. result.code
+    return exit_status.note_leftovers("the program exited with code " .. result.code, result)
   end
   return nil
 end
