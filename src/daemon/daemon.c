@@ -462,6 +462,8 @@ static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
         .tls = d->addresses.client_has_tls ? d->keys.own : NULL,
         .frame_bytes_max = message_bytes_max(d),
         .connections_max = d->descriptors.clients,
+        .limit_name = d->descriptors.clients < d->config->limits.clients ? "the open file limit"
+                                                                         : "limits.clients",
         .authenticator = daemon_access_authenticator(&d->access),
         .budget = d->budget,
         .admission = d->admission,

@@ -217,7 +217,11 @@ static bool can_fail_over(const struct request *r, enum err e)
         return false;
     }
     bool may_have_run = e == ERR_TIMEOUT || e == ERR_OUTCOME_UNKNOWN;
-    return may_have_run ? r->policy.is_idempotent : r->policy.scope != SCOPE_NODE;
+    if (may_have_run) {
+        return r->policy.is_idempotent;
+    }
+    /* A node without room for the connection has not accepted it. */
+    return r->policy.scope != SCOPE_NODE || (e == ERR_BUSY && r->policy.is_idempotent);
 }
 
 /* Returns the part of the list that starts with the wanted endpoint, or the whole list. */

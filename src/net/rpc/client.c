@@ -9,6 +9,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "net/rpc/refusal.h"
 #include "net/socket.h"
 #include "net/stream.h"
 #include "net/wrong_port.h"
@@ -17,6 +18,9 @@
 
 enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20, NOTICE_BYTES_MAX = 200 };
 #define NO_DEADLINE UINT64_MAX
+#define REFUSAL_REMEDY                                                                             \
+    "Look for a client that leaks connections. The node is running, and moonkeeper status on its " \
+    "host uses a separate socket"
 
 struct rpc_client {
     struct stream stream;
@@ -90,6 +94,12 @@ static enum err run_tls_handshake(struct rpc_client *c, struct rpc_client_keys k
         if (e != ERR_OK) {
             return e;
         }
+    }
+    if (tls_stream_is_refused(c->stream.tls)) {
+        return err_format(
+            errmsg, ERR_BUSY,
+            "%s: too many connections: all that limits.clients allows are in use. " REFUSAL_REMEDY,
+            c->address);
     }
     if (e != ERR_OK) {
         return err_format(errmsg, e, "%s: %s", c->address, reason.text);
@@ -274,22 +284,27 @@ static enum err report_wrong_protocol(struct rpc_client *c, struct bytes reply,
                       c->address);
 }
 
-/* Sets c->wrong_port, and returns the error for the notice with which another port of a node
- * answers a request (net/wrong_port.h). */
-static enum err report_wrong_port(struct rpc_client *c, const struct rpc_message *m,
-                                  struct errmsg *errmsg)
+/* Returns the error for a notification that replaces all responses, or ERR_OK for any other
+ * message. Such notices are defined in net/wrong_port.h and net/rpc/refusal.h. */
+static enum err check_notice(struct rpc_client *c, const struct rpc_message *m,
+                             struct errmsg *errmsg)
 {
+    const bool is_refusal = m->type == RPC_NOTIFY && bytes_is(m->method, RPC_REFUSAL_METHOD);
+    const bool is_wrong_port = m->type == RPC_NOTIFY && bytes_is(m->method, WRONG_PORT_METHOD);
+    if (!is_refusal && !is_wrong_port) {
+        return ERR_OK;
+    }
     struct reader r = reader_of(m->params);
     read_array_of(&r, 1);
-    struct bytes message = read_str(&r, NOTICE_BYTES_MAX);
+    const struct bytes message = read_str(&r, NOTICE_BYTES_MAX);
+    const int size = r.err == ERR_OK ? (int)message.size : 0;
+    if (is_refusal) {
+        return err_format(errmsg, ERR_BUSY, "%s: %.*s. " REFUSAL_REMEDY, c->address, size,
+                          (const char *)message.data);
+    }
     c->wrong_port = true;
-    return err_format(errmsg, ERR_UNREACHABLE, "%s rejected the request: %.*s", c->address,
-                      r.err == ERR_OK ? (int)message.size : 0, (const char *)message.data);
-}
-
-static bool is_wrong_port_notice(const struct rpc_message *m)
-{
-    return m->type == RPC_NOTIFY && bytes_is(m->method, WRONG_PORT_METHOD);
+    return err_format(errmsg, ERR_UNREACHABLE, "%s rejected the request: %.*s", c->address, size,
+                      (const char *)message.data);
 }
 
 /* Returns the input that has not been returned as a message yet. */
@@ -334,7 +349,7 @@ static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct
     for (;;) {
         enum err e = parse_message(c, out);
         if (e == ERR_OK) {
-            return is_wrong_port_notice(out) ? report_wrong_port(c, out, errmsg) : ERR_OK;
+            return check_notice(c, out, errmsg);
         }
         if (e != ERR_TRUNCATED) {
             return report_malformed_input(c, e, errmsg);

@@ -17,7 +17,8 @@ struct rpc_client_keys {
     const struct tls_hashes *trusted; /* accepted server keys; NULL or empty: no TLS */
     const struct tls_key *own;        /* client key, or NULL */
 };
-/* Connects to a node. Errors: UNREACHABLE (also for an untrusted key), TIMEOUT. */
+/* Connects to a node. Errors: UNREACHABLE (also for an untrusted key), TIMEOUT, BUSY (the node has
+ * too many connections; without TLS, the first call reports that instead). */
 enum err rpc_client_open(const struct address *address, struct rpc_client_keys keys,
                          uint64_t timeout_us, struct rpc_client **out, struct errmsg *errmsg);
 /* Like rpc_client_open(), but applies rpc_client_set_cancel_fd() before connecting. */
@@ -52,7 +53,7 @@ enum err rpc_client_call(struct rpc_client *c, const char *method, struct bytes 
 uint32_t rpc_client_queue(struct rpc_client *c, const char *method, struct bytes params);
 enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct errmsg *errmsg);
 /* The views are valid until the next call on this client. Errors: TIMEOUT, CANCELED, IO,
- * UNREACHABLE (also for malformed input). */
+ * UNREACHABLE (also for malformed input), BUSY (see rpc_client_open()). */
 enum err rpc_client_receive(struct rpc_client *c, uint64_t timeout_us, struct rpc_message *out,
                             struct errmsg *errmsg);
 

@@ -1,12 +1,13 @@
 #include "net/rpc/server.h"
 
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/peer_user.h"
+#include "net/rpc/refusal.h"
 #include "net/rpc/server_internal.h"
 #include "net/socket.h"
 #include "wire/reason.h"
@@ -485,7 +486,10 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
                      log_u64("connections", s->connections_count),
                      log_u64("suppressed", s->warnings.last_suppressed));
         }
-        close(fd);
+        char message[128];
+        snprintf(message, sizeof message, "too many connections: all %u that %s allows are in use",
+                 s->options.connections_max, s->options.limit_name);
+        rpc_refusal_send_take(fd, s->options.tls != NULL, message);
         return;
     }
     rpc_connection_new(s, fd, from);
@@ -512,6 +516,9 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     set_default(&s->options.connections_max, 1024);
     set_default(&s->options.request_ms, 30000);
     set_default(&s->options.stall_timeout_ms, 30000);
+    if (s->options.limit_name == NULL) {
+        s->options.limit_name = "this socket";
+    }
     s->slots.capacity = s->options.connections_max;
     s->callbacks = *callbacks;
     s->log = log;

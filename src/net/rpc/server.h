@@ -40,6 +40,7 @@ struct rpc_server_options {
     uint32_t output_bytes_max; /* [1 MiB] unsent bytes per connection before reading pauses */
     uint32_t request_ms;       /* [30000] time to receive a request, plus 1 s per 16 KiB */
     uint32_t connections_max;  /* [1024] further connections are rejected */
+    const char *limit_name;    /* ["this socket"] what sets connections_max, for the refusal */
     uint32_t stall_timeout_ms; /* [30000] drop a client that makes no progress */
     uint32_t idle_timeout_ms;  /* [0: never] drop a client with no requests or output */
 };

@@ -35,6 +35,7 @@ struct tls_stream {
     bool would_block;   /* the last read would have blocked */
     bool eof;           /* socket EOF */
     bool failed;        /* ssl must not be used again */
+    bool is_refused;    /* see tls_stream_is_refused() */
     int errnum;         /* errno of a socket failure */
     const char *error;  /* static OpenSSL error string */
     bool more;          /* see tls_stream_has_more() */
@@ -169,6 +170,9 @@ void tls_limit_key_updates(SSL_CTX *context)
 static void fail(struct tls_stream *s)
 {
     s->failed = true;
+    if (ERR_GET_REASON(ERR_peek_error()) == SSL_R_TLSV1_ALERT_USER_CANCELLED) {
+        s->is_refused = true;
+    }
     const char *error = tls_pop_error();
     if (s->error == NULL) {
         s->error = error;
@@ -216,9 +220,21 @@ const char *tls_stream_error(const struct tls_stream *s)
 /* A peer that uses TLS begins with a handshake record or an alert. */
 static bool has_received_plaintext(const struct tls_stream *s)
 {
-    enum { ALERT_RECORD = 0x15 };
     return s->has_received && !tls_is_handshake_byte(s->first_byte) &&
-           s->first_byte != ALERT_RECORD;
+           s->first_byte != SSL3_RT_ALERT;
+}
+
+struct bytes tls_refusal(void)
+{
+    /* The header has the type, the legacy version and the length (RFC 8446 §5.1). */
+    static const uint8_t record[] = {SSL3_RT_ALERT,        3, 3, 0, 2, SSL3_AL_FATAL,
+                                     SSL_AD_USER_CANCELLED};
+    return bytes_of(record, sizeof record);
+}
+
+bool tls_stream_is_refused(const struct tls_stream *s)
+{
+    return s->is_refused;
 }
 
 enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)

@@ -64,6 +64,11 @@ void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes);
 /* Advances the handshake, which reads also do implicitly. Errors: BUSY (call again when readable),
  * UNREACHABLE. */
 enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg);
+/* Returns the record with which a server declines a handshake that it has not read: the alert
+ * user_canceled, which OpenSSL never sends by itself (RFC 8446 §6.1). */
+struct bytes tls_refusal(void);
+/* Returns true if the stream has failed because it has received that record. */
+bool tls_stream_is_refused(const struct tls_stream *s);
 bool tls_stream_is_up(const struct tls_stream *s);
 /* Copies the peer's key hash after the handshake. Returns false if the peer did not present a
  * key. */
