@@ -8,6 +8,7 @@
 -- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. On a
 -- node that does not apply the log, that state is out of date. Such a node raises no new inferred
 -- problem, and keeps its existing ones.
+local add_pending_check = require "moonkeeper.util.pending_checks"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -47,6 +48,7 @@ local RESERVED_FIELDS = {
   "kind",
   "memory_bytes",
   "path",
+  "pending_checks",
   "reload_error",
   "singletons",
   "state",
@@ -205,7 +207,8 @@ local function revert_unconfirmed(self, problems)
   return true
 end
 
--- Replaces the reported problems. Returns true if the check must be repeated soon.
+-- Replaces the reported problems. Returns whether the check must be repeated soon, and whether all of
+-- its problems are confirmed.
 ---@param self health.Monitor
 local function replace_problems(self, problems)
   local is_unconfirmed = revert_unconfirmed(self, problems)
@@ -232,7 +235,7 @@ local function replace_problems(self, problems)
       problem.unstable_code
     )
   end
-  return has_delay or is_unconfirmed
+  return has_delay or is_unconfirmed, not is_unconfirmed
 end
 
 -- Runs the check after each interval or wake(). `work_id` identifies the exclusive work, if any,
@@ -240,14 +243,18 @@ end
 ---@param self health.Monitor
 local function check_loop(self, check, interval_ms, work_id)
   core.set_work_id(work_id)
+  local line = core.locate(check)
+  local first <close> =
+    add_pending_check(line and "the monitor at " .. line or "a built-in monitor")
   local wait_ms
+  local has_result = false
   -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes
   -- HANG_MS, a problem is reported with the source line of `check`.
   local call = callback.periodic("health monitor", check, HANG_MS, function()
     local problems = callback.call(check)
     local must_recheck = true -- A check that returns nil could not determine the problems.
     if problems then
-      must_recheck = replace_problems(self, problems)
+      must_recheck, has_result = replace_problems(self, problems)
     end
     if must_recheck then
       wait_ms = math.min(wait_ms, RECHECK_MS)
@@ -257,6 +264,7 @@ local function check_loop(self, check, interval_ms, work_id)
     wait_ms = interval_ms
     self.changed:clear()
     call()
+    first:update(has_result)
     if self.changed:wait(wait_ms) then
       task.sleep(COALESCE_MS)
     end

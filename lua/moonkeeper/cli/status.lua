@@ -17,6 +17,7 @@ local subscriptions = require "moonkeeper.cli.subscriptions"
 local LAG_WARNING_ENTRIES = 1000
 local SETTLE_ATTEMPTS = 10
 local SETTLE_DELAY_MS = 100
+local CHECKS_WAIT_MS = 2000
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
@@ -47,6 +48,25 @@ local function costs_redundancy(problem)
   return problem.impact == "redundancy"
 end
 
+-- Returns a description of each app's health checks that have no result yet (util.pending_checks).
+-- Without a leader, few can have one, and the output already says so.
+local function list_pending_checks(cluster)
+  local list = {}
+  for _, status in ipairs(cluster.leader and cluster.statuses or {}) do
+    for _, app in ipairs(status.apps) do
+      local pending = app.pending_checks
+      if pending and pending.count > 0 then
+        local names = cli.decode(pending.names)
+        local rest = pending.count > #names and (" and %d more"):format(pending.count - #names)
+          or ""
+        local text = 'app "%s" on %s has no result yet for %s%s'
+        list[#list + 1] = text:format(app.app, status.id, table.concat(names, ", "), rest)
+      end
+    end
+  end
+  return list
+end
+
 -- Returns a survey.Cluster. Members learn the result of an election, catch up and start their apps
 -- at different times. If there is a leader and all members reply, such problems are about to end,
 -- so the survey is repeated for a short time until they have.
@@ -56,6 +76,21 @@ local function collect_settled()
     local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
     local is_settling = is_complete and has_problem(cluster, is_transient)
     if not is_settling then
+      break
+    end
+    cli.sleep(SETTLE_DELAY_MS)
+    cluster = survey.collect()
+  end
+  return cluster
+end
+
+-- Like collect_settled(), but also waits for the first results of the health checks, unless work is
+-- already known to be down.
+local function collect_checked()
+  local cluster = collect_settled()
+  local until_ms = cli.now_ms() + math.min(CHECKS_WAIT_MS, cli.timeout_ms())
+  while list_pending_checks(cluster)[1] and cli.now_ms() < until_ms do
+    if has_problem(cluster, stops_work) then
       break
     end
     cli.sleep(SETTLE_DELAY_MS)
@@ -315,11 +350,14 @@ function printers.simple(cluster)
 end
 
 local function run()
-  local cluster = collect_settled()
+  local cluster = collect_checked()
   printers[cli.output](cluster)
   -- The output and the exit code show the other gaps.
   if survey.is_settling(cluster) then
     cli.note "the nodes are still starting their apps, so work may be missing"
+  end
+  for _, text in ipairs(list_pending_checks(cluster)) do
+    cli.note("problems may be missing: " .. cli.escape(text))
   end
   if not cluster.leader then
     cli.exit(cli.EXIT_NO_LEADER)

@@ -29,6 +29,7 @@
 --   `is_stable`          the work has stayed up       none; the outage ends
 --
 -- A kept singleton (see singleton.reservation) is an error after DOWN_MS, even without a holder.
+local add_pending_check = require "moonkeeper.util.pending_checks"
 local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -52,6 +53,7 @@ local task = require "moonkeeper.api.task"
 ---@field is_delayed boolean? True while singleton.starts keeps the work from starting.
 ---@field has_nonmember boolean? True once a holder that is not a member has been reported.
 ---@field is_error boolean? True while an error is reported.
+---@field appears_up boolean? True if the work is up, and no earlier attempt casts doubt on it.
 
 --- The fields of a singleton that this module maintains.
 ---@class outage.Fields
@@ -70,6 +72,8 @@ local MEMBERS_POLL_MS = 5000
 local NO_HOLDER_MS = 3000
 local NO_HOLDER_REMEDY =
   "Make sure that the cluster has a quorum and that one node passes the health check"
+local FAILURE_REMEDY = "Repair one of its hosts; it is retried automatically. See moonkeeper events "
+  .. "for all attempts, and moonkeeper apps logs for their output"
 local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels"
 local CONFIRM_MS = 1000 -- time limit for the read that confirms a vacancy
 
@@ -255,6 +259,8 @@ local function describe_vacancy(self, find_obstacle, has_stale_key)
   elseif starts.find_delay(self) then
     remedy = "Check whether it exhausts the hosts' memory. To retry, run moonkeeper singletons start "
       .. self.name
+  elseif state == "backoff" and failures.get(self, me) then
+    remedy = FAILURE_REMEDY
   elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
   elseif not state and has_stale_key then
@@ -298,8 +304,7 @@ end
 local function describe_outage(self, cause)
   return {
     cause = ("singleton %s is not working on any node; %s"):format(self.name, cause),
-    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts, "
-      .. "and moonkeeper apps logs for their output",
+    remedy = FAILURE_REMEDY,
   }
 end
 
@@ -435,7 +440,8 @@ local function review_ongoing(self, outage, node, progress, find_obstacle)
   outage.cause = failure or outage.cause
   outage.hidden_ms = math.max(outage.hidden_ms or 0, failures.hidden_ms(self))
   -- Work that appears to be up is doubted only if an earlier attempt has failed.
-  if progress and progress.working_ms and not failure then
+  outage.appears_up = progress and progress.working_ms and not failure
+  if outage.appears_up then
     outage.is_error = false
     return nil
   end
@@ -564,10 +570,13 @@ function outages.monitor(self, find_obstacle, on_change)
     self.outage.since_ms = core.now_ms()
     self.outage.held_ms = core.now_ms()
   end
+  local first <close> = add_pending_check(self.title)
   while self.unsettled:wait() do
     local outage = self.outage
     local unsaved = self.unsaved_change
-    set_problem(outage_key, outage and review(self, outage, find_obstacle))
+    local problem = outage and review(self, outage, find_obstacle)
+    set_problem(outage_key, problem)
+    first:update(problem ~= nil or not self.outage or self.outage.appears_up)
     set_problem(failure_key, describe_failure(self))
     set_problem(health_key, review_health(self))
     if not outages.is_unsettled(self) then

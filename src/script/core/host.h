@@ -89,7 +89,7 @@ enum app_reload_role {
 
 /* A field that Lua code has added to its app's entry in the node status. The limit includes
  * "singletons" and "drain". */
-enum { APP_STATUS_FIELDS_MAX = 11 };
+enum { APP_STATUS_FIELDS_MAX = 12 };
 struct app_status_field {
     char name[32];      /* empty if this field and all later ones are unused */
     struct slice value; /* MessagePack */

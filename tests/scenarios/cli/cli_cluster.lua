@@ -225,6 +225,32 @@ cluster c: 3 of 3 nodes reachable, quorum is 2
     end
   )
 
+  t.it("waits for the first results of health checks, and names those that are missing", function()
+    local function with_pending(count, ...)
+      local pending = { count = count, names = { ... } }
+      local app =
+        { app = "a", kind = "local", hash = "h", singletons = {}, pending_checks = pending }
+      return status("n1", { apps = { app }, members = { member "n1" } })
+    end
+    local cli = fake_cli.new { status = sequence(with_pending(1, "singleton x"), with_pending(0)) }
+    cli:run "status"
+    cli.replies.status = with_pending(3, "singleton x", "the monitor at a.lua:1")
+    cli:run "status"
+    cli:expect [[
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1:2
+
+cluster c: 1 of 1 nodes reachable, quorum is 2
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1:2
+
+cluster c: 1 of 1 nodes reachable, quorum is 2
+! problems may be missing: app "a" on n1 has no result yet for singleton x, the monitor at a.lua:1 and 1 more
+]]
+  end)
+
   t.it("does not blame a rollout for an app that a starting node lacks", function()
     local apps = { { app = "a", kind = "deployed", hash = "h", version = 1, singletons = {} } }
     local cli = fake_cli.new {

@@ -103,6 +103,43 @@ t.it("a worker that exits at its start moves at once, and only to permitted node
   t.eq(list_nodes(c, "a")[1] + list_nodes(c, "a")[2], 4)
 end)
 
+t.it("the remedy for a worker that keeps exiting points to its output [slow]", function()
+  local c <close> = start({ worker "a" }, { a = { run_ms = 100, code = 1 } }, 1)
+  local errors = 0
+  for _ = 1, 50 do
+    c:run_for(1000)
+    for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+      t.match(problem.remedy, "moonkeeper apps logs")
+      errors = errors + (problem.severity == "error" and 1 or 0)
+    end
+  end
+  t.gt(errors, 30)
+end)
+
+t.it("a node that restarts does not pass a crashing worker off as healthy [slow]", function()
+  local c <close> = start({ worker "a", worker "b" }, { a = { run_ms = 100, code = 1 }, b = {} })
+  c:run_for(20000)
+  for id = 1, 3 do
+    c:crash(id, { host = true })
+  end
+  for id = 1, 3 do
+    c:restart(id)
+  end
+  c:wait_leader()
+  local function list_pending(node)
+    return t.ok(c:node(node):status()).apps[1].pending_checks.names
+  end
+  for _ = 1, 128 do
+    c:run_for(250)
+    local texts = {}
+    for id = 1, 3 do
+      texts[id] = problems(c, id) .. table.concat(list_pending(id), "\n")
+    end
+    t.match(table.concat(texts), "worker/a")
+  end
+  t.eq({ list_pending(1), list_pending(2), list_pending(3) }, { {}, {}, {} })
+end)
+
 t.describe("a worker with a check", function()
   local function start_checked(settings)
     local c, server =
