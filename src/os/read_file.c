@@ -3,6 +3,18 @@
 #include <errno.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
+
+static enum err report_excess(FILE *file, const char *path, size_t bytes_max, struct errmsg *errmsg)
+{
+    struct stat info;
+    if (fstat(fileno(file), &info) == 0 && (uint64_t)info.st_size > bytes_max) {
+        return err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %zu KiB: it has %jd bytes", path,
+                          bytes_max >> 10, (intmax_t)info.st_size);
+    }
+    /* The size of a pipe is unknown. */
+    return err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %zu KiB", path, bytes_max >> 10);
+}
 
 static enum err read_stream(FILE *file, const char *path, size_t bytes_max, struct buffer *out,
                             struct errmsg *errmsg)
@@ -17,7 +29,7 @@ static enum err read_stream(FILE *file, const char *path, size_t bytes_max, stru
     if (ferror(file)) {
         e = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
     } else if (out->size - before > bytes_max) {
-        e = err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %zu KB", path, bytes_max >> 10);
+        e = report_excess(file, path, bytes_max, errmsg);
     }
     return e;
 }

@@ -9,7 +9,7 @@ local BYTES_MAX = 1536 * 1024 -- The mk.apps state machine enforces the same siz
 local FNV_OFFSET_BASIS = 0x811c9dc5
 local FNV_PRIME = 0x01000193
 
-local bundle = {}
+local bundle = { BYTES_MAX = BYTES_MAX }
 
 ---@class bundle.FileSystem
 ---@field read fun(path: string): string?, string? Returns the contents, or nil and a message.

@@ -151,7 +151,11 @@ static void send_after_check(const struct call *c, struct app_request q,
 static void send_request(const struct call *c, struct params *p, const struct app_request *q)
 {
     if (c->params.size - q->bundle.size > PARAMS_BYTES_MAX) {
-        call_reply_status(c, ERR_TOO_LARGE, "the input for an app must not exceed 32 KiB");
+        struct errmsg errmsg;
+        err_format(&errmsg, ERR_TOO_LARGE,
+                   "the input for an app has %zu bytes, and must not exceed 32 KiB",
+                   c->params.size - q->bundle.size);
+        call_reply_status(c, ERR_TOO_LARGE, errmsg.text);
         return;
     }
     if (!params_end(p)) {

@@ -229,8 +229,10 @@ static void queue_command(struct node *n, struct pending *x)
     node_request_round(n);
 }
 
-/* Checks the conditions that do not depend on the user. May set *message on an error. */
-static enum err check_admission(struct node *n, const struct proposal *q, const char **message)
+/* Checks the conditions that do not depend on the user. May set *message on an error, using
+ * `text` as its storage. */
+static enum err check_admission(struct node *n, const struct proposal *q, struct errmsg *text,
+                                const char **message)
 {
     if (n->failed || refusal_is_shutting_down(n)) {
         return ERR_SHUTDOWN;
@@ -238,7 +240,10 @@ static enum err check_admission(struct node *n, const struct proposal *q, const 
     /* The source of a state machine has its own limit, so that a low proposal_bytes_max cannot
      * prevent the installation of a built-in one. */
     if (q->kind != ENTRY_MACHINE && get_payload_size(q) > n->options.proposal_bytes_max) {
-        return ERR_TOO_LARGE;
+        *message = text->text;
+        return err_format(text, ERR_TOO_LARGE,
+                          "the command has %zu bytes, and limits.proposal_bytes allows %zu",
+                          get_payload_size(q), (size_t)n->options.proposal_bytes_max);
     }
     if (!has_capacity(n, q)) {
         return ERR_BUSY;
@@ -305,7 +310,8 @@ void proposals_add(struct node *n, const struct proposal *q)
 {
     struct proposals *p = &n->proposals;
     const char *message = NULL;
-    const enum err err = check_admission(n, q, &message);
+    struct errmsg text;
+    const enum err err = check_admission(n, q, &text, &message);
     if (err != ERR_OK) {
         reject_proposal(n, q, err, message);
         return;

@@ -231,8 +231,8 @@ class Files(KvTest):
             ('"app/z": "mk:number:true"', "invalid escape"),
             ('"app/z": {"mk:number:nan": 1}', "NaN"),
             ('"app/z": ' + "[" * 22 + "]" * 22, "21 levels"),
-            ('"app/z": "%s"' % ("x" * 3_000_000), '"app/z": its value exceeds'),
-            ('"app/z": "%s"' % ("x" * 1_700_000), '"app/z": size limit'),
+            ('"app/z": "%s"' % ("x" * 3_000_000), '"app/z": its value has 3000005 bytes'),
+            ('"app/z": "%s"' % ("x" * 1_700_000), '"app/z": the command has 17000'),
             ('"app/y": "%s", "app/z": %s' % ("x" * 1_600_000, [[]] * 20_000), "150000 values"),
             ('"other": 1', 'does not start with "app/"'),
             ('"": 1', "1 to 1024 bytes"),
@@ -339,6 +339,35 @@ class Files(KvTest):
                 self.assertEqual(json.loads(done.stdout)["atomic"], is_atomic)
             versions = self.versions()
             self.assertEqual(len({versions[key] for key in values}) == 1, is_atomic)
+
+    def test_import_that_cannot_fit_the_quota_writes_nothing(self):
+        self.start()
+        self.node.set_quota(1 << 20)
+        used = self.node.status()["state"]["quota"]["used_bytes"]
+        count = ((1 << 20) - used) // 220
+        for flag in "--dry-run", "":
+            done = self.load(numbered(count, "x" * 100), f"app/ {flag}", ERROR)
+            self.assertRegex(done.stderr, r"need about \d+ more bytes.* quota's 1048576 are free")
+        self.assertEqual(self.values(), {})
+        self.load(numbered(count, "x" * 80))
+        # The deletions come last, so they make no room for the new keys.
+        self.load({f"app/new/{i}": "x" * 80 for i in range(count)}, "app/ --prune", ERROR)
+        self.node.set_quota(1 << 19)
+        self.load(numbered(count, "x"))  # It may shrink a state that exceeds the quota.
+        advice = self.load(numbered(count, "x" * 100), code=ERROR).stderr
+        self.cli(advice.split("run moonkeeper ")[1])
+        self.load(numbered(count, "x" * 100))
+
+    def test_errors_for_limits_name_the_limit_and_the_size(self):
+        self.start()
+        with open("huge", "wb") as f:
+            f.truncate(1 << 40)
+        for command in "kv import app/ huge", "apps deploy app huge", "machines load huge":
+            done = moonkeeper(*command.split(), env=self.env)
+            self.assertRegex(done.stderr, "1099511627776 bytes")
+            self.assertRegex(done.stderr, r"limit is \d+|exceeds \d+ KiB")
+        done = self.load({"app/large": "x" * 1700000}, code=ERROR)
+        self.assertRegex(done.stderr, r"1700\d{3} bytes, and limits.proposal_bytes allows 1638400")
 
     def test_transaction_that_exceeds_a_limit_of_the_node_is_divided(self):
         self.start(extra="limits = { proposal_bytes = 1 << 20 },")

@@ -4,6 +4,7 @@
 local bundle = require "moonkeeper.deploy.bundle"
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.deploy.dependencies"
+local read_file = require "moonkeeper.cli.read_file"
 local references = require "moonkeeper.deploy.references"
 
 local FILE_BYTES_MAX = 16 << 20
@@ -14,18 +15,12 @@ local check = {}
 local fs = { list = cli.list_lua_files, real_path = cli.real_path }
 check.fs = fs
 
--- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a
--- bundle.
 function fs.read(path)
-  local file <close>, open_error = io.open(path, "rb")
-  if not file then
-    return nil, "cannot read " .. open_error
+  local text, message, is_too_large = read_file(path, FILE_BYTES_MAX)
+  if is_too_large then
+    message = ("%s. A deployed app can have %d bytes in total"):format(message, bundle.BYTES_MAX)
   end
-  local text, read_error = file:read(FILE_BYTES_MAX)
-  if read_error then
-    return nil, ("cannot read %s: %s"):format(path, read_error)
-  end
-  return text or ""
+  return text, message
 end
 
 --- Returns the bundle of an app, without settings. Exits if `origin` is not a script.

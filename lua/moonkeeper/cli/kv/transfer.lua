@@ -1,27 +1,20 @@
 -- moonkeeper kv export and kv import. An import writes only the differences between the file and
 -- the cluster, so repeating it completes an interrupted one.
+local batches = require "moonkeeper.cli.kv.batches"
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local file = require "moonkeeper.cli.kv.file"
 local mk = require "moonkeeper"
+local read_file = require "moonkeeper.cli.read_file"
 local siblings = require "moonkeeper.cli.kv.siblings"
 local starts_with = require "moonkeeper.util.starts_with"
 
--- The state machine enforces these two limits.
-local KEY_BYTES_MAX = 1024
-local TXN_OPS_MAX = 128
--- The default and the maximum of limits.proposal_bytes.
-local COMMAND_BYTES_DEFAULT = 1600 << 10
-local COMMAND_BYTES_MAX = 2 << 20
+local KEY_BYTES_MAX = 1024 -- The state machine enforces this limit.
+local COMMAND_BYTES_MAX = 2 << 20 -- The maximum of limits.proposal_bytes.
+local FILE_BYTES_MAX = 1 << 30
 local KEYS_SHOWN_MAX = 20
 -- The records of bundled:request, which need no special permission.
 local UNRESERVED_OWN_PREFIXES = { "request/named/", "request/stored/" }
-
----@class kv.Change
----@field action "create"|"update"|"delete"
----@field key string
----@field op table Operation of a transaction.
----@field bytes integer Encoded size of the operation.
 
 local transfer = {}
 
@@ -101,13 +94,11 @@ local function read_text(path)
   if path == "-" then
     return cli.read_argument(path)
   end
-  local input <close>, open_error = io.open(path, "rb")
-  if not input then
-    cli.fail("io", "cannot read " .. open_error)
-  end
-  local text, read_error = input:read "a"
-  if not text then
-    cli.fail("io", ("cannot read %s: %s"):format(path, read_error))
+  local text, message, is_too_large = read_file(path, FILE_BYTES_MAX)
+  if is_too_large then
+    cli.fail("too_large", message, "Export and import the keys in parts, with longer prefixes")
+  elseif not text then
+    cli.fail("io", message)
   end
   return text
 end
@@ -120,8 +111,11 @@ local function read_values(path, prefix)
     elseif not starts_with(key, prefix) then
       local problem = 'it does not start with "%s". Remove it, or name a shorter prefix'
       reject("invalid", key, problem:format(prefix))
-    elseif #cli.to_msgpack(value) > COMMAND_BYTES_MAX then
-      reject("too_large", key, "its value exceeds limits.proposal_bytes")
+    end
+    local bytes = #cli.to_msgpack(value)
+    if bytes > COMMAND_BYTES_MAX then
+      local problem = "its value has %d bytes, and limits.proposal_bytes cannot exceed %d"
+      reject("too_large", key, problem:format(bytes, COMMAND_BYTES_MAX))
     end
   end
   return values
@@ -135,19 +129,6 @@ local function read_records(prefix)
     records[record.key] = record
   end)
   return records
-end
-
--- Returns a kv.Change. `record` is the key's present record, if it has one. The condition on its
--- version keeps the import from replacing a write, or a lease, that it has not seen. Version 0
--- means "absent".
-local function new_change(action, key, value, record)
-  local op = {
-    op = action == "delete" and "delete" or "set",
-    key = key,
-    value = value,
-    if_version = record and record.version or 0,
-  }
-  return { action = action, key = key, op = op, bytes = #cli.to_msgpack(op) }
 end
 
 -- Exits if the file has a key that the import must not write.
@@ -174,7 +155,7 @@ local function compare(values, records, own_prefixes, prunes)
   for key, record in pairs(records) do
     local is_pruned = prunes and values[key] == nil
     if is_pruned and not is_own_key(key, own_prefixes) and not transfer.is_temporary(record) then
-      changes[#changes + 1] = new_change("delete", key, nil, record)
+      changes[#changes + 1] = batches.new_change(key, nil, record)
     end
   end
   for key, value in pairs(values) do
@@ -182,7 +163,7 @@ local function compare(values, records, own_prefixes, prunes)
     if record and record.value == cli.to_msgpack(value) then
       unchanged = unchanged + 1
     else
-      changes[#changes + 1] = new_change(record and "update" or "create", key, value, record)
+      changes[#changes + 1] = batches.new_change(key, value, record)
     end
   end
   table.sort(changes, function(a, b)
@@ -218,36 +199,6 @@ local function check_siblings(prefix, values, records, changes)
     end
   end
   siblings.check("prune", prefix, keys)
-end
-
--- The largest value is written first, so that nothing has changed if the node refuses its size.
--- Deletions are last, so that an interruption cannot lose a value that moves to another key.
-local function is_written_before(a, b)
-  local a_bytes = a.action == "delete" and 0 or a.bytes
-  local b_bytes = b.action == "delete" and 0 or b.bytes
-  if a_bytes ~= b_bytes then
-    return a_bytes > b_bytes
-  end
-  return a.key < b.key
-end
-
--- Divides the changes into lists of operations that normally fit a transaction.
-local function make_batches(changes)
-  local ordered = table.move(changes, 1, #changes, 1, {})
-  local batches = {}
-  local batch -- the last of the batches
-  local bytes = 0 -- its size
-  table.sort(ordered, is_written_before)
-  for _, change in ipairs(ordered) do
-    if not batch or #batch == TXN_OPS_MAX or bytes + change.bytes > COMMAND_BYTES_DEFAULT then
-      batch = {}
-      bytes = 0
-      batches[#batches + 1] = batch
-    end
-    batch[#batch + 1] = change.op
-    bytes = bytes + change.bytes
-  end
-  return batches
 end
 
 -- ---- importing ----------------------------------------------------------------------------------
@@ -289,19 +240,18 @@ local function write_ops(ops, progress)
   return result, err
 end
 
--- Passes a batch to check_ops() or write_ops(), and exits on failure. Only the node knows its
--- limits on the size and the cost of a request, so a batch that exceeds them is halved.
+-- Passes a batch to check_ops() or write_ops(), and exits on failure.
 local function submit(send, ops, progress)
   local _, err = send(ops, progress)
   if not err then
     return
   end
-  local exceeds_limit = err.code == "too_large" or err.code == "rejected"
+  local exceeds_limit = batches.exceeds_limit(err)
   if exceeds_limit and #ops > 1 then
-    local half = #ops // 2
+    local first, second = batches.halve(ops)
     give_up_atomicity(progress)
-    submit(send, table.move(ops, 1, half, 1, {}), progress)
-    submit(send, table.move(ops, half + 1, #ops, 1, {}), progress)
+    submit(send, first, progress)
+    submit(send, second, progress)
     return
   end
   if progress.written > 0 then
@@ -353,25 +303,26 @@ function transfer.import(args, flags)
   local own_prefixes = fetch_own_prefixes()
   check_transferable(values, records, own_prefixes)
   local changes, unchanged = compare(values, records, own_prefixes, flags.prune)
-  local batches = make_batches(changes)
+  local all_batches, growth_bytes = batches.divide(changes)
   local progress = { is_atomic = true, written = 0 }
   if not flags.force then
     check_unprotected(changes)
     check_siblings(prefix, values, records, changes)
   end
+  batches.check_quota("import", growth_bytes)
   if flags["dry-run"] and #changes > 0 and not can_write_any_key() then
     cli.note "the writes could not be checked, because the user has no permission to write keys"
   else
     -- All batches are checked before the first is written, so an invalid import changes nothing.
-    for _, batch in ipairs(batches) do
+    for _, batch in ipairs(all_batches) do
       submit(check_ops, batch, progress)
     end
   end
-  if #batches > 1 then
+  if #all_batches > 1 then
     give_up_atomicity(progress)
   end
   if not flags["dry-run"] then
-    for _, batch in ipairs(batches) do
+    for _, batch in ipairs(all_batches) do
       submit(write_ops, batch, progress)
     end
   end
