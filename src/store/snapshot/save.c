@@ -36,12 +36,30 @@ static void publish(struct save_job *j)
     }
 }
 
-/* Returns true if the current file needs another step before the log may be written again. */
-static bool is_behind_log(const struct save_job *j)
+/* Returns the bytes that the save must have written before the log may be written again. */
+static uint64_t measure_share(const struct save_job *j)
 {
-    const uint64_t saved_bytes = j->changes.written_bytes + j->writer.written_bytes;
-    const uint64_t log_bytes = j->store->wal.appended_bytes - j->log_start_bytes;
-    return j->outcome.err == ERR_OK && !j->complete && saved_bytes < 2 * log_bytes;
+    return 2 * (j->store->wal.appended_bytes - j->log_start_bytes);
+}
+
+static enum err write_changes(struct save_job *j)
+{
+    enum err err;
+    do {
+        err = changes_writer_step(&j->changes, &j->complete, &j->outcome.errmsg);
+    } while (err == ERR_OK && !j->complete && j->changes.written_bytes < measure_share(j));
+    return err;
+}
+
+static enum err write_snapshot(struct save_job *j)
+{
+    const enum err err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
+    const uint64_t share_bytes = measure_share(j);
+    if (err != ERR_OK || j->complete || share_bytes <= j->changes.written_bytes) {
+        return err;
+    }
+    return snapshot_writer_extend(&j->writer, share_bytes - j->changes.written_bytes,
+                                  &j->outcome.errmsg);
 }
 
 static void save_run(struct executor_job *job)
@@ -54,17 +72,13 @@ static void save_run(struct executor_job *job)
     j->outcome.err = ERR_OK;
     switch (j->step) {
     case SAVE_CHANGES:
-        do {
-            j->outcome.err = changes_writer_step(&j->changes, &j->complete, &j->outcome.errmsg);
-        } while (is_behind_log(j));
+        j->outcome.err = write_changes(j);
         if (j->outcome.err != ERR_OK) {
             changes_writer_discard(&j->changes);
         }
         break;
     case SAVE_WRITE:
-        do {
-            j->outcome.err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
-        } while (is_behind_log(j));
+        j->outcome.err = write_snapshot(j);
         break;
     case SAVE_PUBLISH:
         publish(j);

@@ -78,11 +78,26 @@ static enum err write_next(struct snapshot_writer *w)
     return err;
 }
 
+static bool has_written_all(const struct snapshot_writer *w)
+{
+    return w->encoder.is_complete && w->written_bytes == w->encoder.end_bytes;
+}
+
+enum err snapshot_writer_extend(struct snapshot_writer *w, uint64_t goal_bytes,
+                                struct errmsg *errmsg)
+{
+    enum err err = ERR_OK;
+    while (err == ERR_OK && w->written_bytes < goal_bytes && !has_written_all(w)) {
+        err = write_next(w);
+    }
+    return err == ERR_OK ? ERR_OK : write_error(w, err, errmsg);
+}
+
 enum err snapshot_writer_step(struct snapshot_writer *w, bool *complete, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     *complete = false;
-    bool all_written = w->encoder.is_complete && w->written_bytes == w->encoder.end_bytes;
+    bool all_written = has_written_all(w);
     if (w->file == NULL) {
         err = create_file(w);
     } else if (w->unsynced_bytes >= SYNC_BYTES || all_written) {

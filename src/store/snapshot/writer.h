@@ -23,6 +23,10 @@ void snapshot_writer_close(struct snapshot_writer *w);
 /* Performs one short write or sync. Sets *complete once the temporary file is finished and synced.
  * After an error, call snapshot_writer_discard(). Errors: ERR_NO_SPACE, ERR_NOT_FOUND, ERR_IO. */
 enum err snapshot_writer_step(struct snapshot_writer *w, bool *complete, struct errmsg *errmsg);
+/* Continues after an incomplete step until the file has goal_bytes, or all of its data. Leaves the
+ * sync to the next step. Errors: same as snapshot_writer_step(). */
+enum err snapshot_writer_extend(struct snapshot_writer *w, uint64_t goal_bytes,
+                                struct errmsg *errmsg);
 /* Durably renames the finished file. Errors: ERR_NO_SPACE, ERR_IO. */
 enum err snapshot_writer_publish(struct snapshot_writer *w, struct errmsg *errmsg);
 /* Removes the temporary file. */

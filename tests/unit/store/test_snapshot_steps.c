@@ -96,7 +96,7 @@ static void log_grows_by_half_of_the_state_during_a_save(void **unused)
     }
     assert_int_equal(saving.save.err, ERR_OK);
     /* One batch can precede the first step, and one each the last sync and the publication. */
-    assert_in_range((index - 11) * ENTRY_BYTES, 3 * ENTRY_BYTES,
+    assert_in_range((r.durable_seq - 2) * ENTRY_BYTES, 3 * ENTRY_BYTES,
                     store_snapshot(r.store)->bytes / 2 + 3 * ENTRY_BYTES);
     saving_end(&saving);
     rig_run(&r);
