@@ -9,9 +9,33 @@
 
 #define VIEW_TYPE "cli.view"
 
+/* The user values of a view remember where the element after the last one read begins, so that a
+ * loop over an array takes linear time. Both are nil at first. */
+enum { NEXT_POSITION = 1, NEXT_OFFSET, USER_VALUES = NEXT_OFFSET };
+
 static struct bytes check_view(lua_State *L, int index)
 {
     return bytes_of(luaL_checkudata(L, index, VIEW_TYPE), lua_rawlen(L, index));
+}
+
+/* Like view_at(), for the view at stack index 1. [-0, +0, -] */
+static struct bytes read_element(lua_State *L, struct bytes view, uint32_t position)
+{
+    lua_getiuservalue(L, 1, NEXT_POSITION);
+    lua_getiuservalue(L, 1, NEXT_OFFSET);
+    const size_t offset = (size_t)lua_tointeger(L, -1);
+    const bool is_next = offset > 0 && offset < view.size && lua_tointeger(L, -2) == position;
+    lua_pop(L, 2);
+
+    struct reader rest = reader_of(bytes_of(view.data + offset, view.size - offset));
+    const struct bytes element = is_next ? read_raw(&rest) : view_at(view, position);
+    if (element.size > 0) {
+        lua_pushinteger(L, (lua_Integer)position + 1);
+        lua_setiuservalue(L, 1, NEXT_POSITION);
+        lua_pushinteger(L, element.data + element.size - view.data);
+        lua_setiuservalue(L, 1, NEXT_OFFSET);
+    }
+    return element;
 }
 
 /* view[key] -> the field of a map, or the element of an array counted from 1 | nil */
@@ -21,7 +45,7 @@ static int index_view(lua_State *L)
     if (!lua_isinteger(L, 2)) {
         element = view_get(view, luaL_checkstring(L, 2));
     } else if (lua_tointeger(L, 2) >= 1 && lua_tointeger(L, 2) <= UINT32_MAX) {
-        element = view_at(view, (uint32_t)lua_tointeger(L, 2) - 1);
+        element = read_element(L, view, (uint32_t)lua_tointeger(L, 2) - 1);
     }
     bindings_push(L, element);
     return 1;
@@ -38,7 +62,7 @@ static void push_view(lua_State *L, struct bytes value)
 {
     static const luaL_Reg methods[] = {
         {"__index", index_view}, {"__len", count_view}, {NULL, NULL}};
-    void *copy = lua_newuserdatauv(L, value.size, 0);
+    void *copy = lua_newuserdatauv(L, value.size, USER_VALUES);
     if (value.size > 0) {
         memcpy(copy, value.data, value.size);
     }
