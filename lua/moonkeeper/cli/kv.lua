@@ -1,4 +1,5 @@
 -- moonkeeper kv: client for the built-in key-value store.
+local batches = require "moonkeeper.cli.kv.batches"
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
@@ -351,23 +352,30 @@ local function read_former_items(prefix, flags)
   return items
 end
 
--- Creates a key and returns true. Returns false if another client has created it in the meantime.
-local function create(item)
-  local change = { key = item.key, value = item.value, if_version = 0 }
-  if change.value == nil then
-    change.value = mk.null
+-- Applies a batch of creations, and returns their number. A key that another client has created in
+-- the meantime is skipped.
+local function create(ops)
+  local result, err
+  if #ops == 1 then -- A value of the largest size does not fit a transaction.
+    local args = { key = ops[1].key, value = ops[1].value, if_version = 0 }
+    result, err = cli.request_machine("propose", "kv", "set", args)
+  else
+    result, err = cli.request_machine("propose", "kv", "txn", { ops = ops })
   end
-  local result, err = cli.request_machine("propose", "kv", "set", change)
-  if err and err.code == "conflict" then
-    return false
+  if err and #ops > 1 and (err.code == "conflict" or batches.exceeds_limit(err)) then
+    local first, second = batches.halve(ops)
+    return create(first) + create(second)
+  elseif err and err.code == "conflict" then
+    return 0
   end
   cli.check(result, err)
-  return true
+  return #ops
 end
 
 local function restore(args, flags)
   local prefix = args[1]
   local exists = {}
+  local changes = {}
   local restored = 0
   if not flags.force then
     check_prefix("restore", prefix)
@@ -377,9 +385,15 @@ local function restore(args, flags)
     exists[item.key] = true
   end)
   for _, item in ipairs(items) do
-    if not exists[item.key] and create(item) then
-      restored = restored + 1
+    local key, value = item.key, item.value
+    if not exists[key] then
+      changes[#changes + 1] = batches.new_change(key, value == nil and mk.null or value)
     end
+  end
+  local all_batches, growth_bytes = batches.divide(changes)
+  batches.check_quota("restore", growth_bytes)
+  for _, batch in ipairs(all_batches) do
+    restored = restored + create(batch)
   end
   cli.confirm(
     { restored = restored, existing = #items - restored, changed = restored > 0 },
@@ -395,7 +409,7 @@ end
 -- change of a log entry. The changes of an entry are never split across replies, so the final
 -- change of a reply has it.
 local function print_changes(changes)
-  local all = {} -- Indexing a view scans it from the start, so each element is looked up only once.
+  local all = {} -- A view is fast only if its elements are read in order.
   for i, change in ipairs(changes) do
     all[i] = change
   end

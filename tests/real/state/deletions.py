@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests the protection against mistaken deletions, and the recovery from them."""
+import contextlib
 import json
 import os
 import pathlib
@@ -11,6 +12,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
+from msgpack_rpc import Client  # noqa: E402
 
 GUIDE = pathlib.Path(__file__).resolve().parents[3] / "conf/guide/recovery.md"
 USAGE = 2
@@ -161,6 +163,21 @@ class Deletions(unittest.TestCase):
         node.http_request("PUT", "/kv/c?ttl_ms=100", b"1")
         wait_until(lambda: self.values() == {"a": "1"}, TIMEOUT, "the keys to expire")
         self.assertIn("delete", self.cli("kv history c"))
+
+    def test_restore_of_many_keys_takes_few_entries(self):
+        node = self.cluster.nodes[0]
+        values = {f"a/{i}": i % 3 == 0 or "x" * (i % 7) for i in range(300)}
+        values["a/large"] = "x" * 1638300  # This fits a command, but not a transaction.
+        with contextlib.closing(Client(node.address())) as client:
+            for key, value in values.items():
+                last = client.send("propose", "kv", "set", {"key": key, "value": value})
+            revision = client.wait(last)["version"]
+        self.cli("kv delete a/ --prefix")
+        self.cli("kv set a/7 kept")
+        before = node.status()["commit_index"]
+        self.assertIn("300 restored, 1 already", self.cli(f"kv restore a/ --revision {revision}"))
+        self.assertLess(node.status()["commit_index"] - before, 20)
+        self.assertEqual(self.values(), values | {"a/7": "kept"})
 
     def test_damaged_backup_restores_nothing(self):
         backup = pathlib.Path(self.cluster.directory, "backup")
