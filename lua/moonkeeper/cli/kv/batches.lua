@@ -102,7 +102,7 @@ function batches.check_quota(verb, growth_bytes)
     -- With a quarter to spare, the state stays below the level of the warning quota_low.
     local enough_mib = (quota.used_bytes + growth_bytes) * 5 // 4 // MIB + 1
     cli.fail(
-      "no_space",
+      "quota_exceeded",
       message:format(verb, growth_bytes, free_bytes, quota.limit_bytes),
       ("Delete data, or run moonkeeper quota set %dMiB"):format(enough_mib)
     )
