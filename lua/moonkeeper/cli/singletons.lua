@@ -12,6 +12,7 @@ local survey = require "moonkeeper.cli.survey"
 local View = require "moonkeeper.cli.singleton_view"
 
 local POLL_MS = 100
+local START_POLL_MS = 20 -- for a move that delays the next one
 -- time for the holder to start the handover, and for the next holder to appear
 local ACCEPT_MS = 10000
 local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkeeper undrain`
@@ -156,11 +157,11 @@ end
 -- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or
 -- does not appear. The time limit does not apply while work is stopping or starting. `old` is the
 -- entry before the move, and `version` is the version of the request's control record, if there is
--- one.
-local function wait_for_move(old, version)
+-- one. With `is_start_enough`, the wait ends as soon as the work is running.
+local function wait_for_move(old, version, is_start_enough)
   local has_noted_stop = false
   local successor -- the entry of the next holder, once it has appeared
-  local moved = control.wait(ACCEPT_MS, POLL_MS, function()
+  local moved = control.wait(ACCEPT_MS, is_start_enough and START_POLL_MS or POLL_MS, function()
     local cluster = survey.try_collect()
     if not cluster then
       return nil
@@ -171,7 +172,7 @@ local function wait_for_move(old, version)
       if entry.states[entry.holder] == "starting" and not successor then
         cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
       end
-      if entry.has_stayed_up then
+      if entry.has_stayed_up or is_start_enough and entry.states[entry.holder] == "running" then
         return entry
       end
       successor = entry
@@ -237,7 +238,7 @@ end
 
 -- Orders a move to `target`, or to any other node if that is nil, and waits for it. Returns the
 -- entry of the next holder. Exits on failure.
-local function request_move(entry, target)
+local function request_move(entry, target, is_start_enough)
   check_movable(entry, target)
   local version = control.set("singleton", entry.name, {
     token = entry.token,
@@ -247,7 +248,7 @@ local function request_move(entry, target)
       target or "another node"
     ),
   })
-  return require_holder(wait_for_move(entry, version), target)
+  return require_holder(wait_for_move(entry, version, is_start_enough), target)
 end
 
 local function move(args)
@@ -333,12 +334,38 @@ local function choose_move(is_moved, wait_ms)
   return possible, ideal
 end
 
+-- Exits if the work of an earlier move has failed since it started. Returns the moves whose work has
+-- yet to stay up. A move is { old, successor }, with the entries from before and after it.
+local function check_started(started)
+  if #started == 0 then
+    return started
+  end
+  local by_name = {}
+  for _, entry in ipairs(View.merge(survey.collect().statuses)) do
+    by_name[entry.name] = entry
+  end
+  local unproven = {}
+  for _, earlier in ipairs(started) do
+    local entry = by_name[earlier.old.name] or { states = {} }
+    check_move(entry, earlier.old, nil, earlier.successor)
+    if not entry.has_stayed_up then
+      unproven[#unproven + 1] = earlier
+    end
+  end
+  return unproven
+end
+
+-- A broken host must not bring down much work, so the first move to each node has to stay up. After
+-- that, a move begins as soon as the work of the previous one is running.
 local function rebalance()
   survey.note_gaps(View.survey_for_order "rebalance the singletons")
   local moves = mk.array {}
   local is_moved = {}
+  local is_proven = {} -- by target
+  local started = {}
   local wait_ms = READY_MS
   while true do
+    started = check_started(started)
     local chosen, blocked = choose_move(is_moved, wait_ms)
     if blocked and wait_ms > 0 then
       cli.note(
@@ -356,9 +383,14 @@ local function rebalance()
     local entry = chosen.entry
     local target = chosen.target
     cli.note(("moving %s from %s to %s"):format(entry.name, entry.holder, target))
-    request_move(entry, target)
+    local successor = request_move(entry, target, is_proven[target])
+    started[#started + 1] = { old = entry, successor = successor }
+    is_proven[target] = true
     moves[#moves + 1] = { name = entry.name, from = entry.holder, to = target }
     is_moved[entry.name] = true
+  end
+  for _, last in ipairs(started) do
+    require_holder(wait_for_move(last.old), last.successor.holder)
   end
   cli.confirm({ moves = moves, changed = #moves > 0 }, "singletons moved: %d", #moves)
 end
