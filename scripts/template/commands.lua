@@ -66,7 +66,9 @@ local function read_cluster(node)
     leader = cluster.leader.id,
     members = members,
     node = node or cluster.contacted.id,
-    list = list,
+    read_range = function(prefix)
+      return view.add_records(nil, list(prefix))
+    end,
     read_control = function(name)
       return control_keys.read(controls[control_keys.path("node", name)])
     end,

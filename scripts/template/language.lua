@@ -161,6 +161,7 @@ end
 -- ---- rendering ----------------------------------------------------------------------------------
 
 local BYTES_MAX = 4000000 -- With the header of the undo file, it must fit the 4 MiB of mk.fs.
+local PARTS_MAX = 1000 -- A short part needs several times its size, so parts are joined early.
 local PRINTABLE = { string = true, number = true, boolean = true }
 
 -- The message handler of a rendering. Errors from `assert` and from libraries lack a position, so
@@ -196,6 +197,7 @@ function language.compile(source)
         :gsub("'__write'", "the end of a tag"))
   end
   return function(variables)
+    local chunks = {}
     local parts = {}
     local size_bytes = 0
     local function write(value)
@@ -210,12 +212,17 @@ function language.compile(source)
       if size_bytes > BYTES_MAX then
         error(("the rendering exceeds %d MB"):format(BYTES_MAX // 1000000), 2)
       end
+      if #parts == PARTS_MAX then
+        chunks[#chunks + 1] = table.concat(parts)
+        parts = {}
+      end
     end
     local ok, message = xpcall(chunk, locate, new_environment(variables), write)
     if not ok then
       return nil, (message:gsub("^template:(%d+)", name_line))
     end
-    return table.concat(parts)
+    chunks[#chunks + 1] = table.concat(parts)
+    return table.concat(chunks)
   end
 end
 

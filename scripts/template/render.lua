@@ -7,6 +7,7 @@ local view = require "template.view"
 local job = mk.unstable.job
 
 local PRESENCE_MS = 3000 -- longest wait for the leader to report which members are online
+local PAGE_KEYS = 5000
 
 local render = {}
 
@@ -35,6 +36,18 @@ local function is_presence_known()
   return true
 end
 
+---@return template.Range
+local function read_range(prefix, revision)
+  local opts = { revision = revision, read = "local", limit = PAGE_KEYS }
+  local range
+  repeat
+    local items, err, page = mk.kv.list(prefix, opts)
+    range = view.add_records(range, check_read(items, err))
+    opts.after = range.keys[#range.keys]
+  until not page.more
+  return range
+end
+
 --- Returns a view of the cluster's current state. Raises an error without a quorum, so a node never
 --- renders the state from before its restart.
 ---@return template.Cluster
@@ -44,12 +57,14 @@ function render.read_cluster()
     reported:wait_until(is_presence_known, PRESENCE_MS)
   end
   local at = { revision = check_read(mk.raft.barrier()), read = "local" }
+  local ranges = {} -- The templates of a service often read the same prefixes.
   return {
     leader = check_read(mk.raft.wait_leader(0)),
     members = mk.cluster.members(),
     node = mk.info().id,
-    list = function(prefix)
-      return check_read(mk.kv.list(prefix, at))
+    read_range = function(prefix)
+      ranges[prefix] = ranges[prefix] or read_range(prefix, at.revision)
+      return ranges[prefix]
     end,
     read_control = function(name)
       return job.read_control(check_read(mk.kv.get(job.control_key("node", name), at)))

@@ -7,8 +7,12 @@ local view = {}
 local SINGLETONS = "lock/singleton/"
 local ARRAY = getmetatable(mk.array {})
 
+---@class template.Range The keys with a prefix. Two lists take a third of the memory of records.
+---@field keys string[] In order.
+---@field values any[] At the same positions.
+
 ---@class template.Cluster The cluster as a node or the client has read it.
----@field list fun(prefix: string): mk.KvItem[] Reads keys, always at the same revision.
+---@field read_range fun(prefix: string): template.Range Reads keys, always at the same revision.
 ---@field read_control fun(name: string): table? Reads a node's control record, such as "n1/drain".
 ---@field members { id: string, addr: string, voter: boolean, online: boolean }[]
 ---@field leader string ID of the leader.
@@ -58,13 +62,27 @@ local function describe_members(cluster)
   return members, by_id
 end
 
--- Returns the position of the first item whose key is not less than the given one.
-local function search(items, key)
+--- Appends records to a range, or to a new one if that is nil. Returns the range.
+---@param range template.Range?
+---@param items mk.KvItem[]
+---@return template.Range
+function view.add_records(range, items)
+  range = range or { keys = {}, values = {} }
+  local count = #range.keys
+  for i, item in ipairs(items) do
+    range.keys[count + i] = item.key
+    range.values[count + i] = item.value
+  end
+  return range
+end
+
+-- Returns the position of the first key that is not less than the given one.
+local function search(keys, key)
   local low = 1
-  local high = #items + 1
+  local high = #keys + 1
   while low < high do
     local middle = (low + high) // 2
-    if items[middle].key < key then
+    if keys[middle] < key then
       low = middle + 1
     else
       high = middle
@@ -134,41 +152,39 @@ end
 function view.read(spec, cluster)
   local ranges = {}
   for _, prefix in ipairs(view.list_prefixes(spec)) do
-    ranges[prefix] = cluster.list(prefix)
+    ranges[prefix] = cluster.read_range(prefix)
   end
   local members, by_id = describe_members(cluster)
 
-  -- Returns the sorted items of a prefix that covers the key, and the key's position among them. A
-  -- key outside all prefixes raises an error, because it must not look like a missing key.
+  -- Returns the range of a prefix that covers the key, and the key's position in it. A key
+  -- outside all prefixes raises an error, because it must not look like a missing key.
   local function find(key)
     if type(key) ~= "string" then
       error("a key must be a string, got " .. type(key), 0)
     end
-    for prefix, items in pairs(ranges) do
+    for prefix, range in pairs(ranges) do
       if starts_with(key, prefix) then
-        return items, search(items, key)
+        return range, search(range.keys, key)
       end
     end
     error(("%q is not under any of the template's prefixes; add it to `prefixes`"):format(key), 0)
   end
 
   local function get(key)
-    local items, i = find(key)
-    if items[i] and items[i].key == key then
-      return remove_nulls(items[i].value)
+    local range, i = find(key)
+    if range.keys[i] == key then
+      return remove_nulls(range.values[i])
     end
     return nil
   end
 
   local function list(prefix)
     local found = mk.array {}
-    local items, i = find(prefix)
-    while items[i] and starts_with(items[i].key, prefix) do
-      found[#found + 1] = {
-        key = items[i].key,
-        name = items[i].key:sub(#prefix + 1),
-        value = remove_nulls(items[i].value),
-      }
+    local range, i = find(prefix)
+    local keys = range.keys
+    while keys[i] and starts_with(keys[i], prefix) do
+      found[#found + 1] =
+        { key = keys[i], name = keys[i]:sub(#prefix + 1), value = remove_nulls(range.values[i]) }
       i = i + 1
     end
     return found

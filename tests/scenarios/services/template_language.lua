@@ -25,8 +25,8 @@ local function render(source, vars)
     node = "n1",
     json = { encode = mk.json.encode, decode = mk.json.decode },
     members = { { id = "n2", addr = "[::2]:7118" }, { id = "n1", addr = "one:7118" } },
-    list = function()
-      return KEYS
+    read_range = function()
+      return view.add_records(nil, KEYS)
     end,
     read_control = function() end,
   }))
