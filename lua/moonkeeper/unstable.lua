@@ -132,6 +132,11 @@ function unstable.job.access_file(...)
   return require "moonkeeper.work.files"(...)
 end
 
+--- Examines many files at once; see work/file_survey.lua.
+function unstable.job.survey_files(...)
+  return require "moonkeeper.work.file_survey"(...)
+end
+
 --- Adds work that no operator can stop to the work registry, so that it counts in the trial of a
 --- new version, and reports a problem while the host does not allow its account.
 --- Returns a function that undoes both. The table `work` itself becomes the work_registry.Work, so

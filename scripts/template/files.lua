@@ -40,6 +40,7 @@ local NOTES = { "mixed", "reload", "owner", "kept" }
 
 ---@class template.Content A file that does not exist has no fields.
 ---@field text string?
+---@field sha256 string? Stands for the text of a destination that has not been read; see want().
 ---@field mode string?
 ---@field ownership string? "OWNER:GROUP". Either part can be empty, which leaves it unchanged.
 
@@ -125,6 +126,13 @@ local function matches_id(setting, name, id)
   return setting == nil or setting == name or setting == tostring(id)
 end
 
+local function set_ownership(file, ids)
+  local spec = file.spec
+  file.present.ownership = ids.uid .. ":" .. ids.gid
+  file.has_wrong_owner = not matches_id(spec.owner, ids.owner, ids.uid)
+    or not matches_id(spec.group, ids.group, ids.gid)
+end
+
 -- Reads the destination and its hidden files.
 local function load(file)
   local spec = file.spec
@@ -144,9 +152,44 @@ local function load(file)
   if spec.owner or spec.group then
     local ids = access(file, "inspect", file.path)
     if ids then
-      file.present.ownership = ids.uid .. ":" .. ids.gid
-      file.has_wrong_owner = not matches_id(spec.owner, ids.owner, ids.uid)
-        or not matches_id(spec.group, ids.group, ids.gid)
+      set_ownership(file, ids)
+    end
+  end
+end
+
+-- Like load(), from the entries of a survey for the destination and the undo file beside it. Returns
+-- false unless the destination exists and is settled.
+local function load_surveyed(file, destination, undo)
+  if not destination.sha256 or not undo.is_missing then
+    return false
+  end
+  file.is_exposed = undo.is_exposed
+  if file.is_exposed and access_hidden(file, "read", "undo") then
+    return false
+  end
+  file.hidden = {}
+  file.present = { sha256 = destination.sha256, mode = destination.stat.mode }
+  file.has_wrong_owner = false
+  if file.spec.owner or file.spec.group then
+    set_ownership(file, destination.inspect)
+  end
+  return true
+end
+
+-- Reads the files of a service, whose templates all have the same user.
+local function load_all(set, may_survey)
+  local paths = {}
+  local needs_owner = false
+  for _, file in ipairs(set) do
+    table.insert(paths, file.path)
+    table.insert(paths, sibling(file, "undo"))
+    needs_owner = needs_owner or file.spec.owner ~= nil or file.spec.group ~= nil
+  end
+  local entries = may_survey and job.survey_files(set[1].spec.user, paths, needs_owner)
+  for i, file in ipairs(set) do
+    if not entries or not load_surveyed(file, entries[2 * i - 1], entries[2 * i]) then
+      file.is_exposed = access(file, "is_exposed", file.path)
+      load(file)
     end
   end
 end
@@ -182,10 +225,18 @@ local function replace(file, content)
   file.present = content
 end
 
---- Makes a text the wanted content, with the permissions that the settings ask for.
+--- Makes a text the wanted content, with the permissions that the settings ask for. A destination
+--- that a survey has found is read only if it differs.
 ---@param file template.File
 function files.want(file, text, has_secret)
   local spec = file.spec
+  local sha256 = file.present.sha256
+  if sha256 and sha256 == hash(text) then
+    file.present.text = text
+  elseif sha256 then
+    load(file)
+    file.good = find_last_good(file)
+  end
   local wanted = { text = text, ownership = file.present.ownership }
   if spec.mode then
     wanted.mode = ("%04o"):format(tonumber(spec.mode, 8))
@@ -367,15 +418,14 @@ end
 --- Returns the files of the templates, which want their present contents. First repairs what a
 --- crash has left between two states.
 ---@param specs template.Spec[]
+---@param may_survey boolean False if the files may hang, which would delay those of other services.
 ---@return template.File[]
-function files.read(specs)
+function files.read(specs, may_survey)
   local set = {}
   for i, spec in ipairs(specs) do
-    local file = { spec = spec, path = files.path(spec) }
-    file.is_exposed = access(file, "is_exposed", file.path)
-    load(file)
-    set[i] = file
+    set[i] = { spec = spec, path = files.path(spec) }
   end
+  load_all(set, may_survey)
   local unfinished = files.list_unfinished(set)
   if has_empty_undo_file(set) then -- That invalidates the others, which a crash may have left.
     mark_good(unfinished)

@@ -25,6 +25,7 @@ local job = mk.unstable.job
 
 local VERIFY_MS = 60000 -- Nothing announces an edit of a file, or a new address of a member.
 local REPAIR_MS = 10000 -- longest pause of a service that is not current
+local REWATCH_MS = 500
 local TOPIC_DIGITS = 32 -- length of the hash in the topic of claim()
 -- A retrier can track failures by key, but a service has only one kind of call.
 local NO_KEY <const> = false
@@ -106,6 +107,7 @@ local function attempt(self)
   -- The CPU limit may kill the task that renders, so the update has its own.
   local ok, result = mk.task.try(mk.task.scope, update_placed_templates, self)
   local previous_reason = self.reason
+  self.progress.is_failing = not ok
   if not ok then
     self.state = "failing"
     self.reason = tostring(result) -- the error, as with pcall
@@ -126,6 +128,17 @@ local function attempt(self)
   error(self.reason, 0)
 end
 
+-- Unlike mk.kv.follow, a watch needs no memory for the keys that exist.
+---@param self template.Service
+local function watch_prefix(self, prefix)
+  local watch <close> = mk.kv.watch(prefix)
+  if watch then
+    repeat -- The first round covers the changes before the watch.
+      self.changed:set()
+    until not watch:next()
+  end
+end
+
 -- Starts tasks that set self.changed whenever a key changes that a template reads, or that keeps
 -- the turn.
 ---@param self template.Service
@@ -140,8 +153,11 @@ local function follow_inputs(self)
     end
   end
   for _, prefix in ipairs(mk.unstable.sorted_keys(prefixes)) do
-    mk.task.spawn(mk.kv.follow, prefix, function()
-      self.changed:set()
+    mk.task.spawn(function()
+      while true do
+        watch_prefix(self, prefix)
+        mk.task.sleep(REWATCH_MS)
+      end
     end)
   end
 end
@@ -173,7 +189,8 @@ local function retry_until_due(self, retrier)
       return
     end
     local retry_ms = retrier:retry() -- repeats attempt() if that is due; nil if no failure is left
-    local has_changed = wait_for_change(self, retry_ms or VERIFY_MS)
+    -- All services verify their files at the same time, so that they can share a survey.
+    local has_changed = wait_for_change(self, retry_ms or VERIFY_MS - mk.time.now_ms() % VERIFY_MS)
     if has_changed or not retry_ms then
       return
     end

@@ -45,6 +45,7 @@ local NO_LOCK <const> = nil
 ---@class template.Progress What the updates of a service keep in memory.
 ---@field step "reading"|"queued"|"checking"|"writing"|"reloading"
 ---@field queued_ms integer Time for which the current update has queued.
+---@field is_failing boolean? True if the last update has failed.
 ---@field rejection template.Rejection?
 ---@field reverted_ms integer? When a service without a unit has last returned to its old files.
 ---@field limited_until_ms integer? End of a pause that applies to any contents.
@@ -85,7 +86,7 @@ end
 local function read_and_render(self)
   self.progress.step = "reading"
   self.failure = nil
-  self.files = files.read(self.specs)
+  self.files = files.read(self.specs, not self.progress.is_failing)
   local cluster = render.read_cluster()
   for _, file in ipairs(self.files) do
     local text, reason = render.text(file.spec, cluster)

@@ -50,13 +50,14 @@ end
 --- must have validated the arguments. Also fails with `denied` if the host does not allow the
 --- account.
 ---
---- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]". There are two more
+--- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]". There are three more
 --- operations, which return nil in the simulator:
 ---
 ---   inspect      Returns { uid, gid, owner, group }.
 ---   is_exposed   Returns true if the user is root, and another account could create or replace the
 ---                file.
----@param operation "read"|"write"|"stat"|"remove"|"inspect"|"is_exposed"
+---   survey       Examines the paths that `data` lists; see work.file_survey.
+---@param operation "read"|"write"|"stat"|"remove"|"inspect"|"is_exposed"|"survey"
 ---@param path string Absolute path.
 return function(user, operation, path, data, opts)
   local err = account.find_error(user, "moonkeeper file")
@@ -65,12 +66,13 @@ return function(user, operation, path, data, opts)
   end
   local is_real = not core.info().simulated
   opts = opts or {}
-  -- `ownership` and "inspect" look up names of accounts, which can block on the network. The node
-  -- therefore leaves them to a process even without a user.
-  local needs_process = user or core.is_root() or opts.ownership or operation == "inspect"
+  -- Looking up the names of accounts can block on the network. The node therefore leaves that to a
+  -- process even without a user.
+  local looks_up_names = opts.ownership or operation == "inspect" or operation == "survey"
+  local needs_process = user or core.is_root() or looks_up_names
   if is_real and needs_process then
     return run_as(user, operation, path, data, opts)
-  elseif operation == "inspect" or operation == "is_exposed" then
+  elseif operation == "inspect" or operation == "is_exposed" or operation == "survey" then
     return nil
   elseif operation == "write" then
     return core.fs.write(path, data, { mode = opts.mode })

@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <grp.h>
 #include <pwd.h>
+#include <sha2.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -14,6 +15,7 @@
 #include "cli/cli.h"
 #include "os/read_file.h"
 #include "os/script_files.h"
+#include "wire/reader.h"
 #include "wire/writer.h"
 
 enum { ARG_OPERATION, ARG_PATH, ARG_INPUT_BYTES, ARG_MODE, ARG_OWNERSHIP }; /* positions in argv */
@@ -84,6 +86,84 @@ static enum err inspect_ownership(const struct files_request *request, struct bu
     return ERR_OK;
 }
 
+static void use_resolved(const struct root_path *resolved, struct files_request *request)
+{
+    if (resolved->pinned[0] != 0) {
+        request->path = resolved->pinned;
+        request->no_follow = true;
+    }
+}
+
+/* Writes the fields `sha256`, `stat` and `inspect` of a file. Writes nothing after an error. */
+static enum err describe_file(struct files_request request, struct buffer *fields)
+{
+    struct errmsg ignored;
+    struct buffer contents = {0};
+    request.operation = FILES_READ;
+    enum err e = script_files_run("/", &request, &contents, &ignored);
+    if (e == ERR_OK) {
+        struct reader r = reader_of(buffer_bytes(&contents));
+        const struct bytes text = read_str_or_bin(&r, FILES_BYTES_MAX);
+        char digest[SHA256_DIGEST_STRING_LENGTH];
+        write_text_field(fields, "sha256", SHA256Data(text.data, text.size, digest));
+        write_text(fields, "stat");
+        request.operation = FILES_STAT;
+        e = script_files_run("/", &request, fields, &ignored);
+    }
+    if (e == ERR_OK) {
+        write_text(fields, "inspect");
+        e = inspect_ownership(&request, fields, &ignored);
+    }
+    if (e != ERR_OK) {
+        buffer_clear(fields);
+    }
+    buffer_close(&contents);
+    return e;
+}
+
+/* Writes an entry of lua/moonkeeper/work/file_survey.lua. The process stays root, because it could
+ * not go on to the next path as the owner of this one. The entry reveals only a hash. */
+static void survey_path(const char *path, struct buffer *result)
+{
+    const struct root_path_options options = {.follows_last = true, .stays_root = true};
+    struct root_path resolved;
+    struct errmsg ignored;
+    if (path[0] != '/' || root_path_resolve(path, options, &resolved, &ignored) != ERR_OK) {
+        write_map(result, 0);
+        return;
+    }
+    struct files_request request = {.path = path};
+    struct buffer fields = {0};
+    use_resolved(&resolved, &request);
+    const enum err e = describe_file(request, &fields);
+    write_map(result, e == ERR_OK ? 5 : 2);
+    write_bool_field(result, "is_exposed", resolved.is_exposed);
+    write_bool_field(result, "is_missing", e == ERR_NOT_FOUND);
+    buffer_add_bytes(result, buffer_bytes(&fields));
+    buffer_close(&fields);
+    root_path_close(&resolved);
+}
+
+/* Surveys the paths on standard input, which is a MessagePack array. */
+static enum err survey(struct buffer *result, struct errmsg *errmsg)
+{
+    struct buffer input = {0};
+    const enum err e = read_file_or_stdin("-", FILES_BYTES_MAX, &input, errmsg);
+    struct reader r = reader_of(buffer_bytes(&input));
+    const uint32_t count = e == ERR_OK ? read_array(&r) : 0;
+    write_array(result, count);
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        char path[FILES_PATH_MAX + 1] = "";
+        read_text(&r, path, sizeof path);
+        survey_path(path, result);
+    }
+    buffer_close(&input);
+    if (e == ERR_OK && r.err != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID, "expected a list of paths");
+    }
+    return e;
+}
+
 /* Performs the request with the data on standard input. */
 static enum err run_with_input(struct files_request request, size_t size_bytes,
                                struct buffer *result, struct errmsg *errmsg)
@@ -104,10 +184,13 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
 }
 
 /* Resolves the path, which may switch the process to another account, and performs the operation.
- * name is one of `operations`, "inspect" or "is_exposed"; the last two are not part of mk.fs. */
+ * name is one of `operations`, "inspect", "is_exposed" or "survey"; the last three are not part of mk.fs. */
 static enum err run_operation(const char *name, struct files_request request, size_t input_bytes,
                               bool stays_root, struct buffer *result, struct errmsg *errmsg)
 {
+    if (strcmp(name, "survey") == 0) {
+        return survey(result, errmsg);
+    }
     const bool asks_exposure = strcmp(name, "is_exposed") == 0;
     const struct root_path_options options = {
         .follows_last = !asks_exposure && strcmp(name, "remove") != 0, .stays_root = stays_root};
@@ -121,10 +204,7 @@ static enum err run_operation(const char *name, struct files_request request, si
     if (e != ERR_OK) {
         return e;
     }
-    if (resolved.pinned[0] != 0) {
-        request.path = resolved.pinned;
-        request.no_follow = true;
-    }
+    use_resolved(&resolved, &request);
     if (strcmp(name, "inspect") == 0) {
         return inspect_ownership(&request, result, errmsg);
     }

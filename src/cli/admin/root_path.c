@@ -127,6 +127,7 @@ enum err root_path_resolve(const char *path, struct root_path_options options,
     out->is_exposed = w.is_exposed || is_shared(&w.directory);
     if (e == ERR_OK && out->is_exposed && geteuid() == 0) {
         snprintf(out->pinned, sizeof out->pinned, "/proc/self/fd/%d/%s", w.directory_fd, w.name);
+        out->pinned_fd = w.directory_fd;
     } else if (w.directory_fd >= 0) {
         close(w.directory_fd);
     }
@@ -136,4 +137,12 @@ enum err root_path_resolve(const char *path, struct root_path_options options,
         return ERR_OK;
     }
     return e;
+}
+
+void root_path_close(struct root_path *path)
+{
+    if (path->pinned[0] != 0) {
+        close(path->pinned_fd);
+    }
+    *path = (struct root_path){0};
 }

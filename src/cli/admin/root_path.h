@@ -19,8 +19,9 @@ struct root_path_options {
 struct root_path {
     bool is_exposed; /* Another account can change which file the path names. */
     /* If not empty, the caller must use this path instead, and must not follow a link in its last
-     * component. It leads through a descriptor that stays open until the process exits. */
+     * component. It leads through a descriptor that stays open until root_path_close(). */
     char pinned[FILES_PATH_MAX + 1];
+    int pinned_fd;
 };
 
 /* Resolves an absolute path, whose last component need not exist. Only zeroes *out unless the
@@ -28,5 +29,7 @@ struct root_path {
  * NOT_FOUND (directory of an exposed path), INVALID, IO. */
 enum err root_path_resolve(const char *path, struct root_path_options options,
                            struct root_path *out, struct errmsg *errmsg);
+/* Accepts a zeroed object. */
+void root_path_close(struct root_path *path);
 
 #endif

@@ -101,6 +101,41 @@ class Template(unittest.TestCase):
         )
 
     @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    def test_update_reads_only_the_files_that_differ(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
+        paths = [pathlib.Path(f"{i}.conf").absolute() for i in range(8)]
+        templates = ", ".join(
+            f"""{{ destination = "{path}", prefixes = {{ "k/" }}, delay_ms = 0, mode = "0640",
+            owner = "nobody", template = [[<%= get "k/{i}" or "initial" %>]] }}"""
+            for i, path in enumerate(paths)
+        )
+        pathlib.Path("settings.lua").write_text(f"return {{ templates = {{ {templates} }} }}")
+
+        def run(command):
+            done = moonkeeper(*command.split(), env={"MOONKEEPER_DATA_DIR": node.data})
+            self.assertEqual(done.returncode, 0, done.stderr)
+            return done.stdout
+
+        def count_accesses(path):
+            return run("apps trace own -o json").count(path.name)
+
+        def describe(path):
+            with contextlib.suppress(FileNotFoundError):
+                return path.read_text(), path.stat().st_mode & 0o777, path.stat().st_uid
+
+        run("apps deploy own bundled:template --config settings.lua --trial 100ms")
+        before = count_accesses(paths[7])
+        self.assertGreater(before, 0)
+        paths[1].write_text("edited!")  # The size stays the same.
+        paths[2].chmod(0o600)
+        os.chown(paths[3], 0, 0)
+        paths[4].unlink()
+        run("kv set k/0 changed")
+        expected = [(text, 0o640, 65534) for text in ["changed"] + 7 * ["initial"]]
+        wait_until(lambda: list(map(describe, paths)) == expected, TIMEOUT, "the repairs")
+        self.assertEqual(count_accesses(paths[7]), before)
+
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
     def test_root_ignores_what_other_accounts_have_planted(self):
         node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
         os.chmod(".", 0o755)
