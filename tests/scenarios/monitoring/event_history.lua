@@ -159,6 +159,49 @@ t.describe("event history", function()
     wait_for(c, leader, { kind = "leader_lost", cause = "network" })
   end)
 
+  t.it("reports a leader whose host has failed together with that of a follower", function()
+    local c <close>, leader, other = start()
+    c:crash(other.id, { host = true })
+    c:crash(leader.id, { host = true })
+    c:run_for(10000)
+    c:restart(leader.id)
+    c:restart(other.id)
+    for _, node in ipairs(c:nodes()) do
+      local loss = wait_for(c, node, { kind = "leader_lost", cause = "crash" })
+      t.eq(loss.nodes, { name_of(leader) })
+    end
+  end)
+
+  t.it("reports no loss if only a follower that was cut off has waited long [slow]", function()
+    local c <close>, leader, other = start { n = 5 }
+    c:isolate(other.id)
+    c:run_for(2000) -- too short for the leader to report that
+    c:crash(leader.id, { host = true })
+    c:run_for(10000)
+    c:heal()
+    wait_for(c, other, { kind = "leader_elected", previous = name_of(leader) })
+    c:run_for(2000)
+    t.eq(find(other, { kind = "leader_lost" }), {})
+  end)
+
+  t.it("does not take a follower's isolation for the loss of the leader [slow]", function()
+    local c <close>, leader, other = start()
+    c:isolate(other.id)
+    c:run_for(10000)
+    t.eq(find(other, { kind = "leader_lost" }), {})
+    -- The leader outlives the follower's timeout, and nobody witnesses its end.
+    for id = 1, 3 do
+      if id ~= other.id then
+        c:crash(id, { host = true })
+        c:restart(id)
+      end
+    end
+    c:heal()
+    wait_for(c, other, { kind = "leader_elected", previous = name_of(leader) })
+    c:run_for(2000)
+    t.eq(find(other, { kind = "leader_lost" }), {})
+  end)
+
   t.it("does not report a crash when a node is elected during its shutdown and exits", function()
     local records = {
       { kind = "first_term", subject = "n1", term = 1, stopped = true },

@@ -26,6 +26,9 @@ local function record(ev)
   if core.health.is_about_app(ev.code) then
     fields.app = ev.subject:match "^[^/]*" -- The subject is "APP" or "APP/NAME".
   end
+  if ev.code == "peer_unreachable" then
+    fields.term = ev.term -- The timeline cannot rely on the clocks of different nodes.
+  end
   if ev.resolved then
     fields.kind = "problem_resolved"
     fields.severity = "info"

@@ -47,6 +47,19 @@ local function record_process()
   }
 end
 
+-- The leader_timeout record for the latest leader that has fallen silent, until a leader is found.
+local pending_timeout
+
+-- A timeout may mean that this node was cut off. It counts only if that leader's term has ended.
+local function settle_timeout(election)
+  local timeout = pending_timeout
+  pending_timeout = nil
+  if timeout and timeout.term < election.term then
+    timeout.waited_ms = election.time_ms - timeout.time_ms
+    store.record(timeout)
+  end
+end
+
 local function on_leader_elected(ev)
   if not first_term then
     first_term = ev.term
@@ -56,6 +69,7 @@ local function on_leader_elected(ev)
     end)
   end
   elected_terms[ev.leader_id] = ev.term
+  settle_timeout(ev)
   store.record {
     id = "leader/" .. ev.term,
     source = "leader",
@@ -141,11 +155,20 @@ local function on_step_down(ev)
   record_loss(ev, NODE, cause, ev.reason)
 end
 
--- A leader timeout is not recorded, because the fault may lie with this node rather than with the
--- leader.
 local function on_leader_lost(ev)
+  local term = elected_terms[ev.last_leader_id]
   if ev.reason == "exit_proof" then
     record_loss(ev, ev.last_leader_id, "crash")
+  elseif ev.reason == "timeout" and term then
+    pending_timeout = {
+      id = ("leader/%d/timeout/%s"):format(term, NODE),
+      source = "leader",
+      kind = "leader_timeout",
+      time_ms = ev.time_ms,
+      subject = ev.last_leader_id,
+      term = term,
+      message = "",
+    }
   end
 end
 

@@ -4,11 +4,13 @@
 -- Each election becomes one event, which also says why the previous leader was lost. Reports of the
 -- same problem by several nodes become one event as well. Every other record is a separate event.
 --
--- The records about leaders have a `term`, and name a node in `subject`. There are three kinds:
+-- The records about leaders have a `term`, and name a node in `subject`. There are four kinds:
 --
 --   leader_elected   The node has won the term.
 --   leader_lost      Its leadership has ended. There is a `reason` only if it has reported that
 --                    itself.
+--   leader_timeout   The author stopped hearing from it, and found the leader of a later term
+--                    `waited_ms` afterward.
 --   first_term       A process of the node has seen its first leader. `stopped` is set at its
 --                    shutdown.
 local core = require "moonkeeper.core"
@@ -45,14 +47,19 @@ local function to_event(record)
   event.reason = nil
   event.token = nil
   event.holder = nil
+  event.waited_ms = nil
+  if record.source == "health" then
+    event.term = nil
+  end
   return event
 end
 
 -- ---- leadership ---------------------------------------------------------------------------------
 
--- Returns an { elected, lost } pair of records for each term, in term order. A `term` below is such
--- a pair. The cause that the leader itself reported takes precedence over an exit proof, because an
--- exit proof is also sent after a shutdown or a disk failure.
+-- Returns the records { elected, lost, timeout } for each term, in term order. A `term` below is
+-- such a table. The cause that the leader itself reported takes precedence over an exit proof,
+-- because an exit proof is also sent after a shutdown or a disk failure. Of several timeouts, the
+-- shortest one counts, because the leader had a follower until then.
 local function list_terms(records)
   local terms = {}
   local by_number = {}
@@ -63,11 +70,15 @@ local function list_terms(records)
     end
   end
   for _, record in ipairs(records) do
-    if record.source == "leader" and record.kind == "leader_lost" and by_number[record.term] then
-      local term = by_number[record.term]
+    local term = record.source == "leader" and by_number[record.term]
+    if term and record.kind == "leader_lost" then
       local is_from_leader = record.reason ~= nil
       if is_from_leader or not term.lost then
         term.lost = record
+      end
+    elseif term and record.kind == "leader_timeout" then
+      if not term.timeout or record.waited_ms < term.timeout.waited_ms then
+        term.timeout = record
       end
     end
   end
@@ -149,8 +160,9 @@ local function describe_election(term, previous, processes)
   return event
 end
 
-local function describe_loss(term, processes)
-  local event = to_event(term.lost)
+local function describe_loss(term, loss, processes)
+  local event = to_event(loss)
+  event.kind = "leader_lost"
   event.nodes = core.array { event.subject }
   local explanation = add_cause(event, term, find_cause(term, processes))
   event.message = ("the leader %s (cause: %s)"):format(explanation, event.cause)
@@ -161,13 +173,38 @@ local function is_prompt_failover(lost, next_term)
   return next_term ~= nil and next_term.elected.time_ms - lost.time_ms <= FAILOVER_MS
 end
 
+-- Returns true if the leader has missed the follower as well, and was therefore still running.
+local function has_outlived(timeout, records)
+  local is_missed = false
+  for _, record in ipairs(records) do
+    local is_about_link = record.node == timeout.subject and record.subject == timeout.node
+    if is_about_link and record.code == "peer_unreachable" and record.term == timeout.term then
+      is_missed = record.kind == "problem"
+    end
+  end
+  return is_missed
+end
+
+-- Returns the record that begins a period without a leader after a term, or nil if there was none.
+local function find_loss(term, next_term, records)
+  if term.lost then
+    return not is_prompt_failover(term.lost, next_term) and term.lost or nil
+  end
+  local timeout = term.timeout
+  if timeout and timeout.waited_ms > FAILOVER_MS and not has_outlived(timeout, records) then
+    return timeout
+  end
+  return nil
+end
+
 local function add_leader_events(records, events)
   local terms = list_terms(records)
   local processes = index_processes(records)
   for i, term in ipairs(terms) do
     events[#events + 1] = describe_election(term, terms[i - 1], processes)
-    if term.lost and not is_prompt_failover(term.lost, terms[i + 1]) then
-      events[#events + 1] = describe_loss(term, processes)
+    local loss = find_loss(term, terms[i + 1], records)
+    if loss then
+      events[#events + 1] = describe_loss(term, loss, processes)
     end
   end
 end
