@@ -151,6 +151,11 @@ const char *dashboard_parse_read(struct http_call *call, const struct http_reque
     return method;
 }
 
+int dashboard_status_for(enum err e)
+{
+    return e == ERR_NOT_FOUND ? 200 : daemon_http_status_for(e);
+}
+
 enum err dashboard_encode_result(struct bytes result, struct buffer *json, struct errmsg *errmsg)
 {
     const struct json_style style = {.lenient = true};

@@ -19,6 +19,10 @@ void dashboard_send_file(struct http_call *call, const char *path);
 const char *dashboard_parse_read(struct http_call *call, const struct http_request *request,
                                  struct buffer *params);
 
+/* Returns the HTTP status for a read that has failed. The page asks for records that often do not
+ * exist, and browsers and proxies log each 404, so that error is sent with the status 200. */
+int dashboard_status_for(enum err e);
+
 /* Appends the result of a read as JSON. Strings in parameters and results use the encoding of
  * byte_escapes.h. May be called on any thread. Errors: see json_from_msgpack(). */
 enum err dashboard_encode_result(struct bytes result, struct buffer *json, struct errmsg *errmsg);

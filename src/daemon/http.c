@@ -126,16 +126,20 @@ static void on_closing(void *ctx)
     node_review_reads(h->node);
 }
 
+static void send_failure(struct http_call *call, int status, const struct node_reply *reply)
+{
+    char code[REASON_CODE_BYTES];
+    http_fail_with_code(call, status, reason_code_of(reply->err, reply->result, code),
+                        reply->message != NULL ? reply->message : err_message(reply->err));
+}
+
 void daemon_http_reply(void *ctx, const struct node_reply *reply)
 {
     struct http_call *call = ctx;
     if (reply->err == ERR_OK) {
         daemon_http_value(call, reply->result);
     } else {
-        char code[REASON_CODE_BYTES];
-        http_fail_with_code(call, daemon_http_status_for(reply->err),
-                            reason_code_of(reply->err, reply->result, code),
-                            reply->message != NULL ? reply->message : err_message(reply->err));
+        send_failure(call, daemon_http_status_for(reply->err), reply);
     }
 }
 
@@ -276,7 +280,7 @@ static void send_dashboard_data(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         send_converted(ctx, reply->result, dashboard_encode_result);
     } else {
-        daemon_http_reply(ctx, reply);
+        send_failure(ctx, dashboard_status_for(reply->err), reply);
     }
 }
 

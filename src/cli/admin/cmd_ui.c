@@ -173,7 +173,7 @@ static void relay_read(struct ui *ui, struct http_call *call, const struct http_
         if (e == ERR_OK) {
             send_json(call, &json);
         } else {
-            http_fail(call, daemon_http_status_for(e), e, errmsg.text[0] != 0 ? errmsg.text : NULL);
+            http_fail(call, dashboard_status_for(e), e, errmsg.text[0] != 0 ? errmsg.text : NULL);
         }
     }
     buffer_close(&params);

@@ -31,7 +31,9 @@ async function send(path, method, secret) {
   } catch {
     throw new ApiError("offline", "the server of this page does not respond");
   }
-  if (!response.ok) throw new ApiError(body?.error?.code, body?.error?.message ?? response.statusText);
+  if (!response.ok || body?.error?.code === "not_found") { // See dashboard_status_for().
+    throw new ApiError(body?.error?.code, body?.error?.message ?? response.statusText);
+  }
   return body;
 }
 
@@ -42,6 +44,9 @@ async function send(path, method, secret) {
 export async function logIn(code) {
   localStorage.setItem(SESSION_ITEM, (await send("session", "POST", code)).secret);
 }
+
+/** Returns true if `moonkeeper ui` serves the page, and false if a node does. */
+export const isRelayed = () => localStorage.getItem(SESSION_ITEM) !== null;
 
 /** Calls an RPC method and returns its result. Throws an ApiError. */
 export function call(method, ...params) {
@@ -60,8 +65,14 @@ export function attempt(promise) {
 /** Returns true if a result of attempt() is an error. */
 export const failed = (result) => result instanceof ApiError;
 
+let statelessId = null; // The node that served the latest survey, if it has not applied any entry.
+
 /** Queries the node's local state, which is available without a quorum. */
-export const query = (machine, name, args) => call("query", machine, name, args, { read: "local" });
+export async function query(machine, name, args) {
+  // The query would wait for the first entry, which a node that has restarted alone cannot apply.
+  if (statelessId) throw new ApiError("busy", `${statelessId} has no state yet`);
+  return call("query", machine, name, args, { read: "local" });
+}
 
 /** Returns { items, next } for the first keys with a prefix. */
 export const list = (prefix, options) => query("kv", "list", { prefix, limit: PAGE_KEYS, ...options });
@@ -106,22 +117,32 @@ export async function listEvents() {
   return history.events;
 }
 
+export const hasProblem = (status, ...codes) => status.problems.some(({ code }) => codes.includes(code));
+
+/** A leader that has lost its quorum keeps its role for an election timeout, but does not count. */
+export const lacksLeader = (status) => status.leader === "" || hasProblem(status, "no_quorum");
+
+const httpAddresses = new Map(); // By member. A node that has restarted may not know them yet.
+
 /**
  * Returns the state of the cluster. Throws if no node replies.
  *   contacted  status of the node that served the request
- *   nodes      { id, client, status } for each member; status is null if it is unreachable
+ *   nodes      { id, client, http, status } for each member; status is null if it is unreachable
  *   statuses   statuses of the reachable members
  *   leader     status of the leader with the highest term, or undefined
  */
 export async function survey() {
   const contacted = await call("status");
+  statelessId = contacted.last_applied === 0 ? contacted.id : null;
   const members = contacted.members.length > 0 ? contacted.members : [contacted];
-  const nodes = await Promise.all(members.map(async ({ id, client }) => {
+  const nodes = await Promise.all(members.map(async ({ id, client, http }) => {
+    if (http) httpAddresses.set(id, http);
     const status = id === contacted.id ? contacted : await attempt(call("status", id));
-    return { id, client, status: failed(status) ? null : status };
+    return { id, client, http: httpAddresses.get(id), status: failed(status) ? null : status };
   }));
   nodes.sort((a, b) => a.id.localeCompare(b.id));
   const statuses = nodes.map((node) => node.status).filter(Boolean);
-  const [leader] = statuses.filter((status) => status.role === "leader").sort((a, b) => b.term - a.term);
+  const [leader] = statuses.filter((status) => status.role === "leader" && !lacksLeader(status))
+    .sort((a, b) => b.term - a.term);
   return { contacted, nodes, statuses, leader };
 }

@@ -3,6 +3,7 @@ import { attempt, call, failed, listEvents, query } from "./api.js";
 import { commandPanels, loadCommands } from "./commands.js";
 import { h, toText } from "./dom.js";
 import { eventTable } from "./events.js";
+import { appGaps, gapNote, isStartingApps, orUnknown, partialTable, recordGaps } from "./gaps.js";
 import {
   badge, block, command, details, formatBytes, formatTime, heading, link, mono, muted, note,
   nowrap, operands, panel, table, time, unlessFailed,
@@ -18,7 +19,8 @@ const versionOf = (entry) => (entry.kind === "deployed" ? `v${entry.version}` : 
 function stateOn({ status }, name, cluster) {
   if (!status) return cluster.isStale ? "unknown" : "unreachable";
   const isOutdated = status.problems.some(({ code, subject }) => code === "app_outdated" && subject === name);
-  return findApp(status, name)?.state ?? (isOutdated ? "outdated" : "not loaded");
+  const absence = isStartingApps(status) ? "not started" : "not loaded";
+  return findApp(status, name)?.state ?? (isOutdated ? "outdated" : absence);
 }
 
 // ---- all apps ------------------------------------------------------------------------------------
@@ -30,7 +32,7 @@ function appRow(name, deployment, cluster) {
     [link(name, "app", { name }), " ", rollout && badge(`v${candidate.version}: ${rollout.phase}`, "warn")],
     ...cluster.nodes.map((node, i) => nowrap(badge(stateOn(node, name, cluster)), " ",
       entries[i] && [versionOf(entries[i]), " ", muted(mono(entries[i].hash))])),
-    entries.reduce((sum, entry) => sum + (entry?.errors ?? 0), 0),
+    entries.some(Boolean) ? entries.reduce((sum, entry) => sum + (entry?.errors ?? 0), 0) : null,
   ];
 }
 
@@ -46,7 +48,7 @@ export const apps = {
     const rows = names.map((name) => appRow(name, deployments.get(name), cluster));
     return [
       heading("Apps"),
-      panel("Versions by node", table(columns, rows, "There are no apps."),
+      panel("Versions by node", partialTable(columns, rows, "There are no apps.", appGaps(cluster)),
         { commands: [command("Deploy an app", "apps", "deploy", "NAME", "FILE")] }),
     ];
   },
@@ -54,12 +56,21 @@ export const apps = {
 
 // ---- one app -------------------------------------------------------------------------------------
 
-// Collects a list from each reachable node and adds `node` to its entries. Fails only if all nodes do.
-async function gather(cluster, fetchList) {
-  const results = await Promise.all(cluster.statuses.map(({ id }) =>
+// Collects a list from each reachable node, and resolves to { entries, gaps }. Each entry gets the field
+// `node`. Fails only if all nodes do.
+async function gather({ statuses }, fetchList) {
+  const results = await Promise.all(statuses.map(({ id }) =>
     attempt(fetchList(id).then((entries) => entries.map((entry) => ({ ...entry, node: id }))))));
-  return results.every(failed) ? results[0] : results.filter((result) => !failed(result)).flat();
+  if (results.every(failed)) return results[0];
+  return {
+    entries: results.filter((result) => !failed(result)).flat(),
+    gaps: statuses.flatMap(({ id }, i) => (failed(results[i]) ? `${id} reports "${results[i].message}"` : [])),
+  };
 }
+
+// Like unlessFailed(), for a result of gather(). Calls render(entries, gaps).
+const renderGathered = (result, cluster, render) =>
+  unlessFailed(result, ({ entries, gaps }) => render(entries, [...appGaps(cluster), ...gaps]));
 
 function instanceRow(node, name, cluster) {
   const entry = findApp(node.status, name);
@@ -74,7 +85,7 @@ function versionPanel(history, name) {
   const toRow = (version) => [
     `v${version.version}`, badge(version.id === history.current?.id ? "current" : version.state),
     mono(version.hash), time(version.wall_ms), version.user,
-    version.failure ? details(version.failure.split("\n")[0], version.failure) : mono(version.origin),
+    version.failure ? details(version.failure.split("\n")[0], block(version.failure)) : mono(version.origin),
   ];
   const canRollBack = history.current?.previous || history.rollout;
   return panel("Versions", unlessFailed(history, ({ versions }) =>
@@ -91,7 +102,7 @@ function errorPanel(lines, name, cluster) {
     const message = entry?.error ?? entry?.reload_error;
     if (message) errors.set(message, { message, where: `loading on ${status.id}` });
   }
-  for (const { fields, node, time_ms: ms } of failed(lines) ? [] : lines) {
+  for (const { fields, node, time_ms: ms } of lines.entries ?? []) {
     if (fields.traceback === undefined) continue;
     errors.set(fields.err, { message: fields.err, traceback: fields.traceback,
       where: `${fields.where} on ${node} at ${formatTime(ms)}` });
@@ -101,26 +112,53 @@ function errorPanel(lines, name, cluster) {
       traceback && block(traceback))));
   return panel("Errors", [
     items.length > 0 && h("ul", { class: "problems" }, items),
-    unlessFailed(lines, () => items.length === 0 && note("There are no recent errors.")),
+    renderGathered(lines, cluster, (_, gaps) =>
+      (items.length > 0 ? gapNote(gaps) : note(orUnknown("There are no recent errors.", gaps)))),
   ]);
 }
 
-const hookTable = (hooks) => table("Node|Event|Hook|Line|State|>Calls|>Errors|>Lag|>p99|Last error",
+const hookTable = (hooks, gaps) => partialTable("Node|Event|Hook|Line|State|>Calls|>Errors|>Lag|>p99|Last error",
   hooks.map((hook) => [
     hook.node, mono(hook.event), hook.name, mono(hook.origin), badge(hook.is_failing ? "failing" : hook.state),
     hook.calls, hook.errors, hook.lag,
     hook.event === "while_leader" ? null : `${(hook.p99_us / 1000).toFixed(1)} ms`,
     hook.last_error && h("span", { class: "prose" }, hook.last_error),
-  ]), "The app has no hooks.");
+  ]), "The app has no hooks.", gaps);
 
-function logView(lines) {
-  if (lines.length === 0) return note("The app has not logged anything.");
+function logView(lines, gaps) {
+  if (lines.length === 0) return note(orUnknown("The app has not logged anything.", gaps));
   const formatFields = (fields) => Object.entries(fields)
     .filter(([name]) => name !== "app" && name !== "traceback")
     .map(([name, value]) => ` ${name}=${toText(value)}`);
-  return block([...lines].reverse().map((line) => h("span", { class: `line level-${line.level}` },
+  const text = block([...lines].reverse().map((line) => h("span", { class: `line level-${line.level}` },
     muted(`${formatTime(line.time_ms)} ${line.node} `), `${line.level.padEnd(5)} `, line.message,
     muted(formatFields(line.fields)))));
+  return [text, gapNote(gaps)];
+}
+
+// Explains why neither the nodes nor the deployments have the app.
+function describeAbsence(history, cluster) {
+  const gaps = new Set([...appGaps(cluster), ...recordGaps(cluster)]);
+  if (history.code === "not_found") return note(orUnknown("There is no such app.", [...gaps]));
+  return [note(orUnknown("No node runs this app.", [...gaps])), panel("Versions", unlessFailed(history))];
+}
+
+function describeApp({ history, hooks, lines, events, commands }, cluster, name) {
+  const isLoaded = [cluster.contacted, ...cluster.statuses].some((status) => findApp(status, name));
+  if (!isLoaded && failed(history)) return describeAbsence(history, cluster);
+  return [
+    panel("Nodes", table("Node|State|Version|Hash|Source|>Tasks|>Memory|>Errors",
+      cluster.nodes.map((node) => instanceRow(node, name, cluster))),
+    { commands: [command("Inspect tasks", "apps", "tasks", ...operands(name))] }),
+    errorPanel(lines, name, cluster),
+    commandPanels(name, commands, appGaps(cluster)),
+    versionPanel(history, name),
+    panel("Hooks", renderGathered(hooks, cluster, hookTable)),
+    panel("Events", unlessFailed(events, (all) => eventTable(all.slice(-EVENTS_SHOWN), cluster)),
+      { aside: link("All events", "events", { app: name }) }),
+    panel("Log", renderGathered(lines, cluster, logView),
+      { aside: muted("newest first"), commands: [command("Follow", "apps", "logs", "-f", ...operands(name))] }),
+  ];
 }
 
 export const app = {
@@ -133,21 +171,8 @@ export const app = {
       attempt(listEvents().then((all) => all.filter((event) => event.app === name))),
       loadCommands(name, cluster),
     ]);
-    if (!failed(lines)) lines.sort((a, b) => a.time_ms - b.time_ms);
+    lines.entries?.sort((a, b) => a.time_ms - b.time_ms);
     return { history, hooks, lines, events, commands };
   },
-  render: ({ history, hooks, lines, events, commands }, cluster, { name = "" }) => [
-    heading(link("Apps", "apps"), name),
-    panel("Nodes", table("Node|State|Version|Hash|Source|>Tasks|>Memory|>Errors",
-      cluster.nodes.map((node) => instanceRow(node, name, cluster))),
-    { commands: [command("Inspect tasks", "apps", "tasks", ...operands(name))] }),
-    errorPanel(lines, name, cluster),
-    commandPanels(name, commands),
-    versionPanel(history, name),
-    panel("Hooks", unlessFailed(hooks, hookTable)),
-    panel("Events", unlessFailed(events, (all) => eventTable(all.slice(-EVENTS_SHOWN))),
-      { aside: link("All events", "events", { app: name }) }),
-    panel("Log", unlessFailed(lines, logView),
-      { aside: muted("newest first"), commands: [command("Follow", "apps", "logs", "-f", ...operands(name))] }),
-  ],
+  render: (data, cluster, { name = "" }) => [heading(link("Apps", "apps"), name), describeApp(data, cluster, name)],
 };

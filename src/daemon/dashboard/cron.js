@@ -1,10 +1,11 @@
 // Cron jobs: their panels in the Work tab, and the view of one job.
-import { attempt, failed, listJobs, listKinds, queryJobs, readApp } from "./api.js";
+import { ApiError, attempt, failed, listJobs, listKinds, queryJobs, readApp } from "./api.js";
 import { h, svg, toText } from "./dom.js";
-import { commandLine, confirmState, describeResult, prefixFlag, prefixOf } from "./records.js";
+import { orUnknown, recordGaps } from "./gaps.js";
+import { commandLine, confirmState, describeResult, outputBlock, prefixFlag, prefixOf } from "./records.js";
 import {
-  badge, block, command, form, formatDuration, formatTime, heading, keyed, link, mono, muted, note, nowrap,
-  operands, panel, table, tiles, time, toneOf, unlessFailed,
+  badge, block, command, details, form, formatDuration, formatTime, heading, keyed, link, mono, muted, note,
+  nowrap, operands, pager, panel, table, tiles, time, toneOf, unlessFailed,
 } from "./widgets.js";
 
 const JOBS_SHOWN = 25; // per page
@@ -59,7 +60,8 @@ function describePlacement({ nodes, labels, spread }) {
 function loadCommands(names, params, { leader, contacted }) {
   const { id, apps } = leader ?? contacted;
   const app = apps.find((entry) => entry.cron?.prefix === prefixOf(params, "cron"))?.app;
-  if (!app || names.length === 0) return [];
+  if (names.length === 0) return [];
+  if (!app) return new ApiError("not_found", `${id} does not run the app that defines the jobs`);
   return attempt(readApp(id, app, "argv", names).then(({ result }) => result.map((row) => row.argv)));
 }
 
@@ -90,13 +92,10 @@ export async function loadJobs(params, cluster) {
   };
 }
 
-function pager(page, parameter, params) {
-  if (page.last === 1) return null;
-  const linkTo = (text, number) => link(text, "work", { ...params, [parameter]: number });
-  return h("nav", { class: "choices" },
-    muted(`${page.start + 1} to ${page.start + page.entries.length} of ${page.total}`),
-    page.current > 1 && linkTo("Previous", page.current - 1),
-    page.current < page.last && linkTo("Next", page.current + 1));
+function jobPager({ current, last, start, entries, total }, parameter, params) {
+  return last > 1 && pager(`${start + 1} to ${start + entries.length} of ${total}`, "work",
+    ["Previous", current > 1 && { ...params, [parameter]: current - 1 }],
+    ["Next", current < last && { ...params, [parameter]: current + 1 }]);
 }
 
 function filters(configured, params) {
@@ -140,9 +139,9 @@ function configuredPanel({ total, configured, page, commands }, cluster, params)
   });
   const columns = "Job and command|State|Last run|Next run|Schedule|Placement|>Succeeded|>Failed";
   return panel("Cron jobs", [
-    table(columns, rows, total > 0 ? "No job matches." : "There are no cron jobs."),
+    table(columns, rows, orUnknown(total > 0 ? "No job matches." : "There are no cron jobs.", recordGaps(cluster))),
     failed(commands) && note("The commands are not available: ", commands.message),
-  ], { aside: total > 0 && filters(configured, params), commands: [pager(page, "page", params)] });
+  ], { aside: total > 0 && filters(configured, params), commands: [jobPager(page, "page", params)] });
 }
 
 function removedPanel({ removed }, cluster, params) {
@@ -150,7 +149,7 @@ function removedPanel({ removed }, cluster, params) {
   const rows = removed.entries.map((entry) => keyed(entry.name,
     [...commonCells(entry, cluster, params), entry.job.counts?.ok ?? 0, countFailures(entry.job)]));
   return panel("Removed cron jobs", table("Job|State|Last run|>Succeeded|>Failed", rows),
-    { commands: [pager(removed, "removed_page", params)] });
+    { commands: [jobPager(removed, "removed_page", params)] });
 }
 
 export function jobPanels(jobs, cluster, params) {
@@ -191,21 +190,27 @@ function durationChart(runs) {
     svg("svg", { role: "img", "aria-label": "Duration of the runs in the table below" }, bars));
 }
 
-function runList(runs) {
+// Shows how a run ended, and its output on request.
+function resultCell(run, params) {
+  if (!run.output) return describeResult(run);
+  return details(describeResult(run) ?? "output", outputBlock(run.output),
+    command("Print all of it", "cron", "logs", ...prefixFlag(params, "cron"), ...operands(params.name, run.slot)));
+}
+
+function runList(runs, cluster, params) {
   return [
     runs.length > 0 && durationChart(runs),
     table("Slot|State|Node|Started|Result and output|>Attempt|>Duration", runs.map((run) => keyed(run.id, [
-      time(run.slot_ms), badge(run.state), run.node, time(run.started_ms), describeResult(run), run.attempt,
-      formatDuration(run.duration_ms),
-    ])), "The job has not run yet."),
+      time(run.slot_ms), badge(confirmState(run.state, run.node, cluster)), run.node, time(run.started_ms),
+      resultCell(run, params), run.attempt, formatDuration(run.duration_ms),
+    ])), orUnknown("The job has not run yet.", recordGaps(cluster))),
   ];
 }
 
 function jobSummary(job, cluster) {
-  if (!job.policy) return note("There is no such job.");
-  const details = [job.running?.node, job.running && job.removed && "removed", describePause(job)];
+  const remarks = [job.running?.node, job.running && job.removed && "removed", describePause(job)];
   return tiles(
-    ["State", stateOfJob(job, cluster), details.filter(Boolean).map(toText).join(" · ")],
+    ["State", stateOfJob(job, cluster), remarks.filter(Boolean).map(toText).join(" · ")],
     ["Next run", formatTime(nextSlotOf(job)), [job.schedule, " · ", job.tz]],
     ["Last run", job.last?.outcome, formatTime(job.last?.ended_ms), toneOf(job.last?.outcome)],
     ["Succeeded", job.counts?.ok ?? 0,
@@ -218,16 +223,21 @@ function commandPanel(job, commands) {
     { aside: muted(`Placement: ${describePlacement(job)}`) });
 }
 
-function runPanel(job, runs, params) {
+function runPanel(job, runs, cluster, params) {
   const suggest = (label, action) =>
-    command(label, "cron", action, ...prefixFlag(params, "cron"), ...operands(params.name ?? ""));
-  return panel("Runs", unlessFailed(runs, runList), {
+    command(label, "cron", action, ...prefixFlag(params, "cron"), ...operands(params.name));
+  return panel("Runs", unlessFailed(runs, () => runList(runs, cluster, params)), {
     aside: !job.removed && suggest("Run now", "run"),
     commands: [
       (job.running || job.queued > 0) && suggest("Cancel the run", "cancel"),
       !job.removed && (job.paused_by ? suggest("Resume", "resume") : suggest("Pause", "pause")),
     ],
   });
+}
+
+function describeJob(job, runs, commands, cluster, params) {
+  if (!job.policy) return note(orUnknown("There is no such job.", recordGaps(cluster)));
+  return [jobSummary(job, cluster), !job.removed && commandPanel(job, commands), runPanel(job, runs, cluster, params)];
 }
 
 export const job = {
@@ -240,8 +250,6 @@ export const job = {
   ]),
   render: ([item, runs, commands], cluster, params) => [
     heading(link("Work", "work", { cron: params.cron }), params.name),
-    unlessFailed(item, () => jobSummary(item, cluster)),
-    item.policy && !item.removed ? commandPanel(item, commands) : null,
-    runPanel(item, runs, params),
+    unlessFailed(item, () => describeJob(item, runs, commands, cluster, params)),
   ],
 };

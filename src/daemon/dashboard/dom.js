@@ -10,9 +10,14 @@ const ESCAPED_BYTE = /[\u{10ff80}-\u{10ffff}]/gu;
 const escapeByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
 const showBytes = (text) => text.replace(ESCAPED_BYTE, (c) => escapeByte(c.codePointAt(0) & 0xff));
 
+const encoder = new TextEncoder();
+
+/** Returns the bytes that a string from the server stands for. */
+export const bytesOf = (text) => Uint8Array.from(
+  [...text].flatMap((c) => (c.match(ESCAPED_BYTE) ? c.codePointAt(0) & 0xff : [...encoder.encode(c)])));
+
 /** Writes each byte of a character as \xNN. */
-export const escapeBytes = (c) =>
-  (showBytes(c) !== c ? showBytes(c) : Array.from(new TextEncoder().encode(c), escapeByte).join(""));
+export const escapeBytes = (c) => Array.from(bytesOf(c), escapeByte).join("");
 
 export const escapeCharacter = (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`;
 

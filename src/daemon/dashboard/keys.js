@@ -1,16 +1,21 @@
 // The key browser. It presents "/" as a separator of directories.
 import { attempt, list, query } from "./api.js";
 import { escapeCharacter } from "./dom.js";
+import { orUnknown, recordGaps } from "./gaps.js";
 import {
-  block, command, form, heading, link, mono, muted, note, operands, panel, table, tiles, unlessFailed,
+  command, form, heading, link, mono, muted, note, operands, pager, panel, table, tiles, unlessFailed, valueBlock,
 } from "./widgets.js";
 
 const ENTRIES_SHOWN = 200;
 const REQUESTS_MAX = 10;
-const VALUE_CHARACTERS_MAX = 100000;
 const LAST_SUFFIX = "\u{10ffff}".repeat(32); // bytes with the value 0xff
 
 const nameOf = (text) => mono(text.replace(/[\n\t]/g, escapeCharacter));
+
+// Keys can be listed only in ascending order. This maps the start of each page that the user was offered
+// to the start of the page before it.
+const previousStarts = new Map();
+const identifyPage = (prefix, after) => JSON.stringify([prefix, after]);
 
 // Returns { entries, next }. An entry is the record of a key, or { key, isDirectory }.
 async function listDirectory(prefix, start) {
@@ -27,6 +32,7 @@ async function listDirectory(prefix, start) {
     const last = entries.at(-1);
     after = last.isDirectory ? last.key + LAST_SUFFIX : last.key; // Skips the rest of a directory.
   }
+  previousStarts.set(identifyPage(prefix, after), start);
   return { entries, next: after };
 }
 
@@ -38,7 +44,7 @@ function breadcrumbs(path) {
   }));
 }
 
-function directoryTable({ entries, next }, prefix) {
+function directoryTable(entries, prefix, cluster) {
   const start = prefix.lastIndexOf("/") + 1;
   const rows = entries.map(({ key, isDirectory, version, changes, lease }) => {
     const name = nameOf(key.slice(start) || key);
@@ -46,30 +52,36 @@ function directoryTable({ entries, next }, prefix) {
       ? [link(name, "keys", { prefix: key }), muted("directory"), null, null, null]
       : [link(name, "key", { key }), muted("key"), version, changes, lease];
   });
-  return [
-    table("Name|Type|>Version|>Changes|>Lease", rows, "No keys have this prefix."),
-    next && note(link("Next page", "keys", { prefix, after: next })),
-  ];
+  return table("Name|Type|>Version|>Changes|>Lease", rows,
+    orUnknown("No keys have this prefix.", recordGaps(cluster)));
+}
+
+function directoryPager({ next }, prefix, after) {
+  const page = identifyPage(prefix, after);
+  return (after || next) && pager(null, "keys",
+    ["First page", after && { prefix }],
+    ["Previous page", previousStarts.has(page) && { prefix, after: previousStarts.get(page) }],
+    ["Next page", next && { prefix, after: next }]);
 }
 
 export const keys = {
   tab: "Keys",
   load: ({ prefix = "", after }) => attempt(listDirectory(prefix, after)),
-  render: (result, _, { prefix = "" }) => [
+  render: (result, cluster, { prefix = "", after }) => [
     breadcrumbs(prefix),
-    panel("Contents", unlessFailed(result, (directory) => directoryTable(directory, prefix)),
-      { aside: form("keys", "List", ["prefix", "Prefix", prefix]) }),
+    panel("Contents", unlessFailed(result, ({ entries }) => directoryTable(entries, prefix, cluster)), {
+      aside: form("keys", "List", ["prefix", "Prefix", prefix]),
+      commands: [directoryPager(result, prefix, after)],
+    }),
   ],
 };
 
-function describeRecord(record, key) {
-  if (!record.version) return note("The key does not exist.");
-  const text = typeof record.value === "string" ? record.value : JSON.stringify(record.value ?? null, null, 2);
+function describeRecord(record, key, cluster) {
+  if (!record.version) return note(orUnknown("The key does not exist.", recordGaps(cluster)));
   return [
     tiles(["Version", record.version], ["Created at index", record.created], ["Changes", record.changes],
       ["Lease", record.lease]),
-    panel("Value", block(text.slice(0, VALUE_CHARACTERS_MAX)), {
-      aside: text.length > VALUE_CHARACTERS_MAX && muted(`first ${VALUE_CHARACTERS_MAX} characters`),
+    panel("Value", valueBlock(record.value), {
       commands: [
         command("Read", "kv", "get", ...operands(key)),
         command("Change", "kv", "set", ...operands(key, "VALUE")),
@@ -81,8 +93,8 @@ function describeRecord(record, key) {
 export const key = {
   tab: "Keys",
   load: (params) => attempt(query("kv", "get", { key: params.key })),
-  render: (result, _, params) => [
+  render: (result, cluster, params) => [
     breadcrumbs(params.key ?? ""),
-    unlessFailed(result, (record) => describeRecord(record, params.key)),
+    unlessFailed(result, (record) => describeRecord(record, params.key, cluster)),
   ],
 };

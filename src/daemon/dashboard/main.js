@@ -2,13 +2,15 @@
 //
 // A view is { tab, load(params, cluster), render(data, cluster, params) }. `cluster` is the result
 // of api.survey(). While no node is reachable, it has isStale set and contains no statuses.
-import { ApiError, logIn, survey } from "./api.js";
+import { ApiError, isRelayed, lacksLeader, logIn, survey } from "./api.js";
 import { app, apps } from "./apps.js";
 import { job } from "./cron.js";
 import { h, patch } from "./dom.js";
 import { events } from "./events.js";
+import { describeLag } from "./gaps.js";
 import { key, keys } from "./keys.js";
 import { overview } from "./overview.js";
+import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { badge, formatTime, hrefOf, muted, note } from "./widgets.js";
 import { work } from "./work.js";
@@ -17,7 +19,7 @@ const REFRESH_MS = 2000;
 const DELAYED_MS = 3500; // After this time, the header shows the age of the data instead of "live".
 const STALE_MS = 7000; // Data is stale after this time even if no request has failed yet.
 const TICK_MS = 500; // Interval at which the age of the data is updated.
-const VIEWS = new Map(Object.entries({ overview, work, job, tasks, apps, app, keys, key, events }));
+const VIEWS = new Map(Object.entries({ overview, work, job, tasks, task, apps, app, keys, key, events }));
 const TABS = ["Overview", "Work", "Apps", "Keys", "Events"];
 
 const element = (id) => document.getElementById(id);
@@ -33,20 +35,30 @@ function isStale() {
   return failure !== undefined || Date.now() - updatedMs > STALE_MS;
 }
 
+// Only a page that a node serves knows whether the nodes use HTTPS.
+function listOtherDashboards() {
+  const others = cluster?.nodes.filter(({ id, http }) => http && id !== cluster.contacted.id) ?? [];
+  const show = (http) => (isRelayed() ? http : h("a", { href: `${location.protocol}//${http}/` }, http));
+  return others.length > 0 &&
+    [" Other dashboards: ", others.map(({ id, http }, i) => [i > 0 && ", ", `${id} at `, show(http)]), "."];
+}
+
 // Returns [tone, headline, explanation], or null if the data is current.
 function describeBanner() {
   if (failure?.code === "denied") return ["bad", "Access denied.", failure.message];
   if (isStale()) {
     const age = cluster ? ` The data below is from ${formatTime(updatedMs)} and may be wrong.` : "";
-    if (!failure) return ["warn", "Waiting for the cluster.", age];
-    return ["bad", "Cannot reach the cluster.", `Cause: ${failure.message}.${age}`];
+    if (!failure) return ["warn", "Waiting for the cluster.", [age, listOtherDashboards()]];
+    return ["bad", "Cannot reach the cluster.", [`Cause: ${failure.message}.${age}`, listOtherDashboards()]];
   }
-  if (cluster && (!cluster.leader || !cluster.contacted.ready)) {
-    const { id } = cluster.contacted;
-    return ["warn", cluster.leader ? `${id} is not ready.` : `${id} cannot reach a leader.`,
-      `Records are read from the local copy on ${id} and may be out of date.`];
-  }
-  return null;
+  if (!cluster) return null;
+  const { contacted } = cluster;
+  const lag = describeLag(contacted);
+  if (!lag && contacted.ready) return null;
+  return ["warn", `${lag ?? `${contacted.id} is not ready`}.`, [
+    `Records are read from the local copy on ${contacted.id} and may be out of date.`,
+    lacksLeader(contacted) && listOtherDashboards(),
+  ]];
 }
 
 function freshnessBadge() {
@@ -134,6 +146,11 @@ document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   await navigator.clipboard.writeText(target.previousSibling.textContent);
   target.textContent = "Copied"; // The next refresh restores the label.
+});
+// A link in a list can replace that list, which is then read from its top.
+document.addEventListener("click", ({ target }) => {
+  const panel = target.closest(":is(.pager, td) a")?.closest(".panel");
+  if (panel?.getBoundingClientRect().top < 0) panel.scrollIntoView();
 });
 document.addEventListener("visibilitychange", () => {
   if (!document.hidden) refresh();

@@ -1,8 +1,9 @@
 // The overview: health, nodes and recent history.
-import { attempt, failed, list, listEvents, listJobs } from "./api.js";
+import { attempt, failed, lacksLeader, list, listEvents, listJobs } from "./api.js";
 import { timelineChart } from "./chart.js";
 import { h } from "./dom.js";
 import { eventTable } from "./events.js";
+import { appGaps, gapNote, memberGaps } from "./gaps.js";
 import {
   badge, command, formatBytes, formatDuration, hrefOf, link, mono, NONE, note, nowrap, panel, plural, table,
   tiles, time, unlessFailed,
@@ -42,22 +43,53 @@ function groupProblems(cluster) {
 }
 
 function describeHealth(cluster, groups) {
-  if (cluster.isStale) return ["Unknown", "no node is reachable"];
+  if (cluster.isStale) return ["Unknown", "no current data"];
   const count = plural(groups.length, "problem");
-  if (!cluster.leader) return ["Unavailable", count, "bad"];
+  if (cluster.statuses.every(lacksLeader)) {
+    const witnesses = cluster.statuses.map(({ id }) => id).join(", ");
+    return ["Unavailable", memberGaps(cluster).length > 0 ? `as seen by ${witnesses}` : count, "bad"];
+  }
   const hasFailure = groups.some((group) => group.problem.severity !== "warning");
-  if (hasFailure || cluster.statuses.length < cluster.nodes.length) return ["Degraded", count, "bad"];
-  return groups.length > 0 ? ["Warning", count, "warn"] : ["Healthy", "no problems", "good"];
+  if (hasFailure || memberGaps(cluster).length > 0) return ["Degraded", count, "bad"];
+  if (groups.length > 0) return ["Warning", count, "warn"];
+  const [gap] = appGaps(cluster);
+  return gap ? ["Unknown", gap] : ["Healthy", "no problems", "good"];
+}
+
+// The nodes that do not answer may have a leader of their own.
+function describeLeader(cluster) {
+  if (cluster.leader) return [cluster.leader.id, `term ${cluster.leader.term}`];
+  const follower = cluster.statuses.find((status) => !lacksLeader(status));
+  if (follower) return [follower.leader, `according to ${follower.id}`];
+  return [memberGaps(cluster).length > 0 ? "Unknown" : "None"];
 }
 
 function summary(cluster, groups) {
-  const { contacted, leader, nodes, statuses, isStale } = cluster;
+  const { contacted, nodes, statuses, isStale } = cluster;
   const { quota } = contacted.state;
   return tiles(
     ["Health", ...describeHealth(cluster, groups)],
-    ["Leader", leader?.id ?? (isStale ? "Unknown" : "None"), leader && `term ${leader.term}`],
-    ["Nodes reachable", `${statuses.length} of ${nodes.length}`, `quorum is ${contacted.quorum}`],
-    ["State", formatBytes(quota.used_bytes), `of ${formatBytes(quota.limit_bytes)}`]);
+    ["Leader", ...describeLeader(cluster)],
+    ["Nodes reachable", isStale ? "Unknown" : `${statuses.length} of ${nodes.length}`, `quorum is ${contacted.quorum}`],
+    contacted.last_applied === 0
+      ? ["State", "Unknown", `${contacted.id} has no state yet`]
+      : ["State", formatBytes(quota.used_bytes), `of ${formatBytes(quota.limit_bytes)}`]);
+}
+
+// The subject of an app's problem is APP or APP/KEY. The key of a cron job begins with its name, and the
+// other keys of the job engine contain QUEUE/KIND. `kinds` has the rows of the query "summary".
+function linkToSubject({ subject }, cluster, kinds) {
+  const [name, ...key] = subject.split("/");
+  const app = cluster.statuses.flatMap((status) => status.apps).find((entry) => entry.app === name);
+  if (!app) return null;
+  const row = kinds.find(({ queue, kind }) =>
+    (queue === app.cron?.prefix && kind === key[0]) || `/${key.join("/")}/`.includes(`/${queue}/${kind}/`));
+  if (!row) return link(`app ${name}`, "app", { name });
+  const { queue, kind, hold } = row;
+  if (row.is_serial) return link(`job ${kind}`, "job", { name: kind, cron: queue !== "cron" && queue });
+  const tasks = queue !== "tasks" && queue;
+  if (key[0] === "held" && hold) return link(`task ${hold.id}`, "task", { tasks, id: hold.id });
+  return link(`tasks of kind ${kind}`, "tasks", { tasks, kind, state: key[0] === "failed" && "failed" });
 }
 
 function causeLine({ text, nodes, varies }) {
@@ -65,17 +97,17 @@ function causeLine({ text, nodes, varies }) {
   return h("div", {}, h("strong", {}, `${nodes.join(", ")}: ${text}${origin}`));
 }
 
-function problemList(groups) {
+function problemList(groups, cluster, kinds) {
   const shown = h("ul", { class: "problems" }, groups.slice(0, PROBLEMS_SHOWN).map(({ problem, causes }) =>
     h("li", {}, badge(problem.severity), h("div", {},
       [...causes.values()].map(causeLine),
       h("p", {}, problem.remedy),
-      h("p", { class: "muted" }, mono(problem.code))))));
+      h("p", { class: "muted links" }, mono(problem.code), linkToSubject(problem, cluster, kinds))))));
   const hidden = groups.length - PROBLEMS_SHOWN;
   return [shown, hidden > 0 && note(`There are ${hidden} more. To list them, run moonkeeper status.`)];
 }
 
-// Lists draining nodes, paused jobs and the like. Omits the records that the user may not read.
+// Lists draining nodes, paused jobs and the like.
 function operatorPanel(controls, kinds) {
   const items = failed(controls) ? [] : controls.items.filter((item) => item.value?.state);
   const rows = items.map(({ key, value }) =>
@@ -83,8 +115,10 @@ function operatorPanel(controls, kinds) {
   for (const { queue, kind, pause } of failed(kinds) ? [] : kinds) {
     if (pause) rows.push([`${queue}/${kind}`, badge("paused"), pause.user, time(pause.at_ms)]);
   }
-  return (rows.length > 0 || controls.next) && panel("Set by operators", [
-    table("Subject|State|User|Since", rows),
+  const error = [controls, kinds].find(failed);
+  return (rows.length > 0 || controls.next || error) && panel("Set by operators", [
+    rows.length > 0 && table("Subject|State|User|Since", rows),
+    error && unlessFailed(error),
     controls.next && note("There may be more. To list them, run moonkeeper status."),
   ]);
 }
@@ -115,19 +149,24 @@ function rangeSelector(selected) {
 
 export const overview = {
   tab: "Overview",
-  load: () => Promise.all([listEvents(), list(CONTROL_PREFIX), listJobs("summary")].map(attempt)),
+  load(_, { statuses }) {
+    // Idle kinds can be numerous, and are needed only to find the subjects of problems.
+    const all = statuses.some((status) => status.problems.some(({ subject }) => subject.includes("/")));
+    return Promise.all([listEvents(), list(CONTROL_PREFIX), listJobs("summary", { all })].map(attempt));
+  },
   render([history, controls, kinds], cluster, params) {
     const groups = groupProblems(cluster);
     const range = RANGES.has(params.range) ? params.range : "1h";
     return [
       h("h1", { class: "hidden" }, "Overview"),
       summary(cluster, groups),
-      h("div", {}, groups.length > 0 && panel("Problems", problemList(groups))),
+      h("div", {}, groups.length > 0 && panel("Problems",
+        [problemList(groups, cluster, failed(kinds) ? [] : kinds), gapNote(memberGaps(cluster))])),
       h("div", {}, operatorPanel(controls, kinds)),
       panel("Timeline", unlessFailed(history, (events) => timelineChart(events, cluster, RANGES.get(range))),
         { aside: rangeSelector(range) }),
       nodePanel(cluster),
-      panel("Recent events", unlessFailed(history, (events) => eventTable(events.slice(-RECENT_EVENTS))),
+      panel("Recent events", unlessFailed(history, (events) => eventTable(events.slice(-RECENT_EVENTS), cluster)),
         { aside: link("All events", "events") }),
     ];
   },

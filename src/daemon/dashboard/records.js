@@ -1,7 +1,7 @@
 // Helpers for the records of the bundled scripts, which scripts/*.md describe. Users can write
 // them, so any field can be missing or have another type.
-import { toText } from "./dom.js";
-import { details, quote } from "./widgets.js";
+import { h, toText } from "./dom.js";
+import { quote } from "./widgets.js";
 
 export const prefixOf = (params, script) => params[script] || script;
 
@@ -18,11 +18,12 @@ function describeExit(signal, code) {
   return Number.isFinite(code) ? `exit code ${code}` : null;
 }
 
-// Shows how a process ended, and its output on request.
-export function describeResult({ reason, err, error, signal, code, output }) {
-  const text = reason ?? err ?? error ?? describeExit(signal, code);
-  return output ? details(text ?? "output", output) : text;
-}
+/** Returns how a process ended, or null. */
+export const describeResult = ({ reason, err, error, signal, code }) =>
+  reason ?? err ?? error ?? describeExit(signal, code);
+
+/** Shows the stored output of a run, scrolled to its end. */
+export const outputBlock = (output) => h("pre", { class: "tail", tabindex: 0 }, h("span", {}, output));
 
 // A node that has failed or has no leader cannot record that its work has stopped.
 export function confirmState(state, node, { leader, statuses }) {

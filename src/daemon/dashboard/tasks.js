@@ -1,10 +1,11 @@
 // Tasks: the panel of their kinds in the Work tab, and the list of a queue's tasks.
 import { attempt, failed, listJobs, listKinds, queryJobs } from "./api.js";
 import { h } from "./dom.js";
+import { orUnknown, recordGaps } from "./gaps.js";
 import { commandLine, confirmState, describeResult, prefixFlag, prefixOf } from "./records.js";
 import {
-  badge, command, form, formatDuration, heading, keyed, link, mono, muted, nowrap, operands, panel, table,
-  time, unlessFailed,
+  badge, command, form, formatDuration, heading, keyed, link, mono, muted, nowrap, operands, pager, panel,
+  table, time, unlessFailed,
 } from "./widgets.js";
 
 const TASKS_SHOWN = 25;
@@ -31,12 +32,13 @@ export async function loadKinds(requested) {
   return { queues, params, kinds: await attempt(listKinds(prefixOf(params, "tasks"))) };
 }
 
-export function kindPanel({ queues, params, kinds }) {
+export function kindPanel({ queues, params, kinds }, cluster) {
   const isUsed = ({ name, kind }) =>
     name !== NO_KIND || kind.queued + kind.running > 0 || Object.keys(kind.counts).length > 0;
   const columns = "Kind|Last failure|>Queued|>Delayed|>Oldest|>Running|>Succeeded|>Failed|>Evicted";
   return panel("Tasks", unlessFailed(kinds, (rows) =>
-    table(columns, rows.filter(isUsed).map((row) => kindRow(row, params)), "There are no tasks.")), {
+    table(columns, rows.filter(isUsed).map((row) => kindRow(row, params)),
+      orUnknown("There are no tasks.", recordGaps(cluster)))), {
     aside: h("div", { class: "links" },
       queues.length > 1 && [muted("Queue"), queueLinks(queues, "work", params), muted("|")],
       queues.length > 0 && link("List tasks", "tasks", { tasks: params.tasks })),
@@ -61,15 +63,17 @@ function newestFirst(a, b) {
   return a < b ? 1 : -1;
 }
 
-// Resolves to { runs, first, total, next }. `first` is the number of matches on earlier pages.
+// Resolves to { runs, first, total, previous, next }. `first` is the number of matches on earlier pages.
+// `previous` and `next` are the values of `after` for the adjacent pages.
 async function loadTasks(queue, { kind, state, id, after }) {
   const all = id ? [id.trim()] : (await listJobs("ids", { queue, kind, state })).sort(newestFirst);
   const rest = after ? all.filter((other) => newestFirst(after, other) < 0) : all;
   const shown = rest.slice(0, TASKS_SHOWN);
   const runs = await Promise.all(shown.map((other) => queryJobs("run", { queue, id: other })));
+  const first = all.length - rest.length;
   return {
     runs: runs.filter((run) => run.id), // A task may have been evicted since the listing.
-    first: all.length - rest.length, total: all.length, next: rest.length > TASKS_SHOWN && shown.at(-1),
+    first, total: all.length, previous: all[first - TASKS_SHOWN - 1], next: rest.length > TASKS_SHOWN && shown.at(-1),
   };
 }
 
@@ -84,18 +88,20 @@ function filters({ queues, kinds }, params) {
       ["state", "State", params.state, STATES], ["id", "ID", params.id ?? ""]));
 }
 
-function pager({ runs, first, total, next }, params) {
-  return h("div", { class: "links" },
-    runs?.length > 0 && muted(`${first + 1}–${first + runs.length} of ${total.toLocaleString("en-US")}`),
-    // This element is always present, so that the next one keeps the focus.
-    h("span", {}, params.after && link("Newest", "tasks", { ...params, after: null })),
-    next && link("Next page", "tasks", { ...params, after: next }));
+function taskPager({ runs, first, total, previous, next }, params) {
+  const position = runs?.length > 0 && `${first + 1}–${first + runs.length} of ${total.toLocaleString("en-US")}`;
+  return pager(position, "tasks",
+    ["Newest", params.after && { ...params, after: null }],
+    ["Previous page", params.after && { ...params, after: previous }],
+    ["Next page", next && { ...params, after: next }]);
 }
 
-// Shows why a queued task waits, if it or another task has asked for that, or else its latest result.
-function describeProgress(task) {
+const linkToTask = (id, params) => link(mono(id), "task", { tasks: params.tasks, id });
+
+/** Shows why a queued task waits, if it or another task has asked for that, or else its latest result. */
+export function describeProgress(task, params) {
   const { reason, id, until_ms: untilMs } = task.waits_for ?? {};
-  const other = id ? ["task ", mono(id)] : "another task";
+  const other = id ? ["task ", linkToTask(id, params)] : "another task";
   if (reason === "hold") return muted("held by ", other, " until ", time(untilMs));
   if (reason) return muted("waits for ", other);
   if (task.outcome !== "postponed") return describeResult(task);
@@ -104,18 +110,19 @@ function describeProgress(task) {
 
 function taskPanel(result, cluster, params) {
   const toRow = (task) => keyed(task.id, [
-    mono(task.id),
+    linkToTask(task.id, params),
     [task.argv ? mono(commandLine(task.argv)) : task.kind, task.concurrency_key && muted(" key ", task.concurrency_key)],
     badge(confirmState(task.state, task.node, cluster)), task.node, time(task.submitted_ms),
-    time(task.ended_ms), describeProgress(task), task.attempt,
+    time(task.ended_ms), describeProgress(task, params), task.attempt,
   ]);
   const suggest = (label, action, ...states) => {
     const task = result.runs?.find(({ state }) => states.includes(state));
     return task && command(label, "tasks", action, ...prefixFlag(params, "tasks"), ...operands(task.id));
   };
   return panel("Tasks", unlessFailed(result, ({ runs }) =>
-    table("ID|Task|State|Node|Submitted|Ended|Result|>Attempt", runs.map(toRow), "No task matches.")), {
-    aside: pager(result, params),
+    table("ID|Task|State|Node|Submitted|Ended|Result|>Attempt", runs.map(toRow),
+      orUnknown("No task matches.", recordGaps(cluster)))), {
+    aside: taskPager(result, params),
     commands: [suggest("Cancel a task", "cancel", "queued", "running"), suggest("Retry a task", "retry", "failed")],
   });
 }

@@ -4,6 +4,8 @@ import { escapeBytes, h, toText } from "./dom.js";
 
 export const NONE = "–";
 
+const VALUE_CHARACTERS_MAX = 100000;
+
 const SECOND_MS = 1000;
 const MINUTE_MS = 60 * SECOND_MS;
 const HOUR_MS = 60 * MINUTE_MS;
@@ -36,13 +38,16 @@ export function formatBytes(bytes) {
   return `${Number((bytes / 1024 ** exponent).toFixed(1))} ${["B", "KiB", "MiB", "GiB"][exponent]}`;
 }
 
-/** Formats a Unix time in the browser's time zone. Omits the date if it is today. */
+const dayFormat = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
+const timeFormat = new Intl.DateTimeFormat("en-US",
+  { hourCycle: "h23", hour: "2-digit", minute: "2-digit", second: "2-digit", timeZoneName: "short" });
+
+/** Formats a Unix time in the browser's time zone, and names the zone. Omits the date if it is today. */
 export function formatTime(ms) {
   const date = new Date(Number.isFinite(ms) && ms > 0 ? ms : NaN);
   if (Number.isNaN(date.getTime())) return NONE;
-  const day = date.toLocaleDateString("en-US", { month: "short", day: "numeric" });
-  const time = date.toLocaleTimeString("en-US", { hourCycle: "h23" });
-  return date.toDateString() === new Date().toDateString() ? time : `${day} ${time}`;
+  const time = timeFormat.format(date);
+  return date.toDateString() === new Date().toDateString() ? time : `${dayFormat.format(date)} ${time}`;
 }
 
 /**
@@ -73,7 +78,25 @@ export const nowrap = (...text) => h("span", { class: "nowrap" }, text);
 export const note = (...text) => h("p", { class: "note" }, text);
 export const time = (ms) => nowrap(formatTime(ms));
 export const block = (text) => h("pre", { tabindex: 0 }, text);
-export const details = (summary, text) => h("details", {}, h("summary", {}, summary), block(text));
+export const details = (summary, ...body) => h("details", {}, h("summary", {}, summary), body);
+
+/** Shows a string as it is, and any other value as JSON. */
+export function valueBlock(value) {
+  const text = typeof value === "string" ? value : JSON.stringify(value ?? null, null, 2);
+  return [
+    block(text.slice(0, VALUE_CHARACTERS_MAX)),
+    text.length > VALUE_CHARACTERS_MAX && note(`Only the first ${VALUE_CHARACTERS_MAX} characters are shown.`),
+  ];
+}
+
+/**
+ * Creates the links to other pages of a list, from [text, parameters] entries. An entry without
+ * parameters is omitted. The links have keys, so that each keeps the focus when the others change.
+ */
+export function pager(position, view, ...entries) {
+  return h("nav", { class: "choices pager", "aria-label": "Pages" }, muted(position), entries.map(([text, params]) =>
+    params && h("a", { href: hrefOf(view, params), "data-key": text }, text)));
+}
 
 export const heading = (...parts) =>
   h("h1", {}, parts.map((part, i) => [i > 0 && h("span", { class: "separator" }, "/"), part]));
@@ -109,11 +132,14 @@ export function unlessFailed(result, render) {
 export function table(columns, rows, empty) {
   if (rows.length === 0) return note(empty);
   const titles = columns.split("|");
+  const labels = titles.map((title) => title.replace(/^>/, ""));
   const align = (i) => ({ class: titles[i].startsWith(">") && "number" });
+  // A narrow window has no room for columns, and shows each cell that has a value with its label.
+  const toCell = (cell, i) =>
+    h("td", { ...align(i), "data-label": (cell ?? "") !== "" && labels[i] }, cell ?? NONE);
   return h("div", { class: "scroll" }, h("table", {},
-    h("thead", {}, h("tr", {}, titles.map((title, i) => h("th", align(i), title.replace(/^>/, ""))))),
-    h("tbody", {}, rows.map((row) =>
-      h("tr", { "data-key": row.key }, row.map((cell, i) => h("td", align(i), cell ?? NONE)))))));
+    h("thead", {}, h("tr", {}, labels.map((label, i) => h("th", align(i), label)))),
+    h("tbody", {}, rows.map((row) => h("tr", { "data-key": row.key }, row.map(toCell))))));
 }
 
 /** Identifies a row, so that it keeps its state when other rows are added or removed. */

@@ -1,7 +1,8 @@
 // The Work tab: cron jobs, tasks, leader-only work, singletons, locks and subscriptions.
-import { attempt, call, list } from "./api.js";
+import { attempt, call, lacksLeader, list } from "./api.js";
 import { jobPanels, loadJobs } from "./cron.js";
 import { h, toText } from "./dom.js";
+import { appGaps, describeLag, memberGaps, orUnknown, partialTable, recordGaps } from "./gaps.js";
 import { kindPanel, loadKinds } from "./tasks.js";
 import {
   badge, form, formatBytes, formatDuration, heading, link, mono, note, panel, table, unlessFailed,
@@ -22,22 +23,34 @@ function stateOfLeaderWork(hook) {
   return hook.work_state;
 }
 
-function leaderWorkPanel(hooks, { leader }) {
+// Explains an empty list. Only the leader is asked for its work.
+function describeNoLeaderWork(cluster) {
+  const { leader, statuses } = cluster;
+  if (leader) {
+    return orUnknown("There is no leader-only work.", appGaps({ nodes: [{ id: leader.id, status: leader }] }));
+  }
+  const gaps = statuses.every(lacksLeader) ? memberGaps(cluster) : ["the leader has not replied"];
+  return orUnknown("There is no leader, so none of it is running.", gaps);
+}
+
+function leaderWorkPanel(result, cluster) {
+  const { leader } = cluster;
   const toRow = (hook) => [
     hook.name, link(hook.app, "app", { name: hook.app }), badge(stateOfLeaderWork(hook)), leader.id, hook.calls,
     hook.errors, hook.last_error && h("span", { class: "prose" }, hook.last_error),
   ];
   // The leader may have been lost since its hooks were loaded.
-  return panel("Leader-only work", unlessFailed(hooks, (all) =>
+  return panel("Leader-only work", unlessFailed(result, (hooks) =>
     table("Work|App|State|Node|>Starts|>Failures|Last error",
-      all.filter((hook) => leader && hook.event === "while_leader").map(toRow),
-      leader ? "There is no leader-only work." : "There is no leader, so none of it is running.")));
+      leader ? hooks.filter((hook) => hook.event === "while_leader").map(toRow) : [],
+      describeNoLeaderWork(cluster))));
 }
 
 // `latest` is the candidate that has seen the highest token, and `holding` the one that runs the singleton.
-function stateOfSingleton(latest, holding) {
+function stateOfSingleton(candidates, latest, holding) {
   if (holding) return holding.state;
   if (latest.holder) return "unconfirmed";
+  if (candidates.every((entry) => entry.isLagging)) return "unknown";
   return latest.state === "stopped" ? "stopped" : "vacant";
 }
 
@@ -49,19 +62,20 @@ function singletonRow(name, candidates) {
   const [lastFailed] = candidates.filter((entry) => entry.failure)
     .sort((a, b) => b.failure.token - a.failure.token);
   return [
-    name, link(latest.app, "app", { name: latest.app }), badge(stateOfSingleton(latest, holding)), latest.holder,
-    others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token, holding?.pid,
+    name, link(latest.app, "app", { name: latest.app }), badge(stateOfSingleton(candidates, latest, holding)),
+    latest.holder, others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token, holding?.pid,
     lastFailed && h("span", { class: "prose" }, `${lastFailed.node}: ${lastFailed.failure.reason}`),
   ];
 }
 
 function singletonPanel(cluster) {
   const all = cluster.statuses.flatMap((status) =>
-    status.apps.flatMap((app) => app.singletons.map((entry) => ({ ...entry, node: status.id, app: app.app }))));
+    status.apps.flatMap((app) => app.singletons.map((entry) =>
+      ({ ...entry, node: status.id, app: app.app, isLagging: describeLag(status) !== null }))));
   const names = [...new Set(all.map((entry) => entry.name))].sort();
   const rows = names.map((name) => singletonRow(name, all.filter((entry) => entry.name === name)));
-  return panel("Singletons", table("Singleton|App|State|Holder|Other candidates|>Token|>PID|Last failure", rows,
-    cluster.isStale ? "The state of the singletons is unknown." : "There are no singletons."));
+  return panel("Singletons", partialTable("Singleton|App|State|Holder|Other candidates|>Token|>PID|Last failure", rows,
+    "There are no singletons.", appGaps(cluster)));
 }
 
 // A ticket holds its lock if fewer tickets precede it than its own limit and than each of theirs.
@@ -92,13 +106,13 @@ function lockRows(items) {
   });
 }
 
-function subscriptionPanel({ leader, contacted }) {
-  const rows = (leader ?? contacted).subscriptions.map((s) => [
+function subscriptionPanel(cluster) {
+  const rows = (cluster.leader ?? cluster.contacted).subscriptions.map((s) => [
     s.name, mono(s.prefix), link(s.app, "app", { name: s.app }), s.lag, formatDuration(s.lag_ms),
     `${formatBytes(s.bytes)} of ${formatBytes(s.max_bytes)}`, s.dropped,
   ]);
   return panel("Subscriptions", table("Subscription|Prefix|App|>Lag|>Oldest change|>Backlog|>Dropped", rows,
-    "There are no subscriptions."));
+    orUnknown("There are no subscriptions.", cluster.leader ? [] : recordGaps(cluster))));
 }
 
 export const work = {
@@ -112,10 +126,11 @@ export const work = {
   render: ([jobs, kinds, locks, hooks], cluster, params) => [
     heading("Work"),
     jobPanels(jobs, cluster, params),
-    kindPanel(kinds),
+    kindPanel(kinds, cluster),
     leaderWorkPanel(hooks, cluster),
     singletonPanel(cluster),
-    panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows, "No locks are held.")),
+    panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows,
+      orUnknown("No locks are held.", recordGaps(cluster)))),
     subscriptionPanel(cluster),
     h("details", {}, h("summary", {}, "Custom key prefixes"),
       form("work", "Apply", ...SCRIPTS.map((script) => [script, script, params[script]]))),
