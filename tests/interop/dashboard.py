@@ -3,21 +3,16 @@
 import json
 import os
 import re
-import shutil
+import shlex
 import subprocess
 import sys
-import time
-import unittest
-import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from browser import Browser  # noqa: E402
 from cluster import ProductionCluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
+from dashboard_case import TIMEOUT, DashboardCase  # noqa: E402
 from secured import SETTINGS, rpc, users  # noqa: E402
-from ui_command import serve_ui  # noqa: E402
 
-TIMEOUT = 60
 APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "report", schedule = "@yearly", argv = { "sh", "-c", "echo '<b>no database</b>'; exit 3" } } } } },
   { script = "bundled:tasks", config = { kinds = { mail = { argv = { "sh", "-c", "exit $TASK_ARGS" } } } } },
@@ -39,6 +34,20 @@ mk.command("clear", function() mk.kv.set("cleared", true) end, { help = "Clear t
 LATE = """local mk = require "moonkeeper"
 mk.health.report("mail", { cause = "mail is " .. mk.info().id:sub(2) .. " s late", remedy = "hurry up" })
 """
+POOL = """local mk = require "moonkeeper"
+for _ = 1, 5 do
+  mk.task.spawn(mk.lock.with, "pool", { limit = 2 }, function() mk.task.event():wait() end)
+end
+"""
+FLAKY = """return { prefix = "flaky", workers = { { name = "crasher", argv = { "false" } } } }"""
+COUNT_COVERED_SPANS = """{
+  const mark = document.querySelector(".merged");
+  const edges = ({ x, width }) => [x.baseVal.value, x.baseVal.value + width.baseVal.value];
+  const [left, right] = edges(mark);
+  const SLACK = 4; // A bar has a minimum width.
+  [...mark.parentNode.children].filter((bar) => bar !== mark).map(edges)
+    .filter(([from, to]) => from < right - SLACK && to > left + SLACK).length
+}"""
 MANY_JOBS = """local jobs = {}
 for i = 1, %d do
   jobs[i] = { name = i < 1000 and "j0" .. i // 100 .. i // 10 %% 10 .. i %% 10 or "j" .. i,
@@ -47,6 +56,12 @@ for i = 1, %d do
 end
 return { prefix = "many", jobs = jobs }
 """
+LIST_UNREADABLE = """[
+  ...[document.documentElement, ...document.querySelectorAll(".scroll, .panel")]
+    .filter((box) => box.scrollWidth > box.clientWidth),
+  ...[...document.querySelectorAll("td")]
+    .filter((cell) => cell.checkVisibility() && !/\\w/.test(getComputedStyle(cell, "::before").content.slice(1, -1))),
+].map((element) => element.textContent)"""
 HOSTILE_NAMES = [
     '<img src=x onerror="document.title=1">',
     "<script>alert(1)<!--",
@@ -56,28 +71,14 @@ HOSTILE_NAMES = [
     "line\nbreak\x1b",
     "\u202egpj.exe",
     "x" * 900,
+    "two  spaces",
     "\t'; touch x #",
     "\\'; touch x #",
     "\udcff\udcfe",
 ]  # The last name is not UTF-8.
 
 
-@unittest.skipUnless(shutil.which("chromium"), "chromium is not installed")
-class Dashboard(unittest.TestCase):
-    @classmethod
-    def setUpClass(cls):
-        cls.browser = cls.enterClassContext(Browser())
-
-    def setUp(self):
-        self.browser.emulate(1280, 900)
-        self.addCleanup(self.browser.open, "about:blank")
-
-    def tearDown(self):
-        self.assertEqual(self.browser.errors, [])
-        self.assertEqual(
-            [url for url in self.browser.urls if not url.startswith("http://127.0.0.1:")], []
-        )
-
+class Dashboard(DashboardCase):
     def start(self, n):
         """Starts a cluster with some work, and opens the dashboard as an administrator."""
         self.cluster = self.enterContext(ProductionCluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
@@ -104,38 +105,16 @@ class Dashboard(unittest.TestCase):
             "--timeout", "30s", *args, env={"MOONKEEPER_TOKEN": self.token}, timeout=120
         )
         self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
 
     def log_in(self, token):
-        url = self.enterContext(serve_ui({"MOONKEEPER_TOKEN": token}))
-        self.base = url.partition("#")[0]
-        self.browser.open(url)
-        self.wait_for(f"location.href === '{self.base}#overview'")  # The page removes the code.
-        self.expect("#connection", "live")
+        self.open_ui({"MOONKEEPER_TOKEN": token})
 
-    def visit(self, view, **params):
-        self.browser.open(f"{self.base}#{view}?{urllib.parse.urlencode(params)}")
-
-    def wait_for(self, expression):
-        """Waits until a JavaScript expression is true."""
-        wait_until(lambda: self.browser.evaluate(expression), TIMEOUT, expression)
-
-    def expect(self, where, pattern):
-        """Waits for text in the panel with this title, or in the element that this selector matches."""
-        selector = f'[aria-label="{where}"]' if where[0].isupper() else where
-        deadline = time.monotonic() + TIMEOUT
-        while not re.search(pattern, self.browser.text(selector)):
-            self.assertLess(
-                time.monotonic(), deadline, f"no {pattern!r} in {where}: {self.browser.text()}"
-            )
-            time.sleep(0.1)
-
-    def activate(self, selector, text):
-        """Activates the element with this text by keyboard."""
-        self.wait_for(
-            f"[...document.querySelectorAll({json.dumps(selector)})]"
-            f".some((element) => element.textContent === {json.dumps(text)} && !element.focus())"
-        )
-        self.browser.press_enter()
+    def deploy(self, name, script, settings):
+        path = os.path.join(self.cluster.directory, name + "-settings.lua")
+        with open(path, "w") as f:
+            f.write(settings)
+        self.cli("apps", "deploy", name, script, "--config", path, "--trial", "0")
 
     def run_in_shell(self, shell, command):
         """Returns the arguments that a suggested command passes to moonkeeper."""
@@ -147,14 +126,11 @@ class Dashboard(unittest.TestCase):
         ).stdout
 
     def assert_fits_a_phone(self):
-        self.browser.emulate(360, 740)
-        self.wait_for("innerWidth === 360")
-        self.assertLessEqual(self.browser.evaluate("document.documentElement.scrollWidth"), 360)
-        self.assertTrue(
-            self.browser.evaluate(
-                "[...document.querySelectorAll('.prose')].every((text) => text.getBoundingClientRect().right <= 360)"
-            )
-        )
+        """Every visible value lies within the window and has a label."""
+        for width in 360, 700:
+            self.browser.emulate(width, 740)
+            self.wait_for(f"innerWidth === {width}")
+            self.assertEqual(self.browser.evaluate(LIST_UNREADABLE), [])
         self.browser.emulate(1280, 900)
 
     def test_the_timeline_marks_an_unreachable_holder(self):
@@ -196,13 +172,13 @@ class Dashboard(unittest.TestCase):
         for node in victims:
             node.kill(guardian=True)
         self.expect("#banner", f"cannot reach a leader.* local copy on {survivor.name}")
-        self.expect(".tiles", "Unavailable .* Leader None .* 1 of 3")
+        self.expect(".tiles", "Unavailable .* Leader Unknown .* 1 of 3")
         self.expect("Problems", "Start the missing nodes.* no_quorum")
         self.expect("Nodes", "n1 unreachable")
         self.assert_fits_a_phone()
         self.visit("work")
         self.expect("Cron jobs", "report .*@yearly")
-        self.expect("Singletons", "worker/indexer worker (unconfirmed|vacant|running)")
+        self.expect("Singletons", "worker/indexer worker (unconfirmed|unknown|running)")
         self.visit("overview")
         self.expect(".tiles", "1 of 3")
 
@@ -210,7 +186,7 @@ class Dashboard(unittest.TestCase):
         self.expect(
             "#banner", r"Cannot reach the cluster.* The data below is from .*\d\d:\d\d:\d\d"
         )
-        self.expect(".tiles", "Health Unknown .* Leader Unknown .* 0 of 3")
+        self.expect(".tiles", "Health Unknown .* Leader Unknown Nodes reachable Unknown")
         self.expect("#connection", "stale")
 
         for node in self.cluster.nodes:
@@ -239,13 +215,13 @@ class Dashboard(unittest.TestCase):
               return parts.map((part) => part?.textContent).join();
             })()"""
         )
-        self.assertIn("There is no leader", text)
+        self.assertIn("Unknown, because the leader has not replied", text)
 
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
         for panel, pattern in (
-            ("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
+            ("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 \S+ @yearly"),
             ("Singletons", "worker/indexer worker running n1"),
             ("Leader-only work", "cron cron running n1 1 0"),
             ("Singletons", "vip shop running n1"),
@@ -265,10 +241,14 @@ class Dashboard(unittest.TestCase):
             "tbody tr:last-child", "<b>no database</b>"
         )  # The output is still open, and has the focus.
         self.assertEqual(self.browser.evaluate("document.activeElement.tagName"), "SUMMARY")
+        command = self.browser.evaluate("document.querySelector('[open] code').innerText")
+        self.assertIn("no database", self.cli(*shlex.split(command)[1:]))
 
         self.cli("kv", "set", "fail", "now")
         self.visit("overview")
         self.expect("Problems", "job report did not succeed.* moonkeeper cron history report")
+        self.activate(".problems a", "job report")
+        self.expect("Runs", "exit code 3")
         background = "getComputedStyle(document.body).backgroundColor"
         light = self.browser.evaluate(background)
         self.browser.emulate(1280, 900, "dark")
@@ -330,14 +310,86 @@ class Dashboard(unittest.TestCase):
         self.visit("overview")
         self.expect("Set by operators", "tasks/mail paused operator")
 
+    def test_a_failed_task_shows_its_arguments_and_the_end_of_its_output(self):
+        self.start(1)
+        self.deploy(
+            "noisy",
+            "bundled:tasks",
+            'return { prefix = "tasks-noisy", kinds = { count = { argv = { "sh", "-c", "seq 5000; exit 4" } } } }',
+        )
+        small = {"to": "two  spaces"}
+        large = {  # The CLI packs these arguments.
+            "text": ["", "é" * 100, "x" * 1000],
+            "numbers": [0, -1, 200, -200, 70000, -70000, 2**63 - 1, -(2**63), 0.5],
+            "many": {str(i): i % 2 == 0 for i in range(20)},
+        }
+        for args in small, large:
+            submit = "tasks", "submit", "count", "--queue", "tasks-noisy", "-o", "json"
+            task = json.loads(self.cli(*submit, "--args", json.dumps(args)))["id"]
+            self.visit("overview")
+            self.activate(".problems a", "tasks of kind count")
+            self.activate("main a", task)
+            self.expect("Result", "exit code 4 .* moonkeeper tasks retry --queue tasks-noisy")
+            shown = self.browser.evaluate("document.querySelector('pre').innerText")
+            self.assertEqual(json.loads(shown), args)
+        self.assertTrue(
+            self.browser.evaluate(
+                """{ const box = document.querySelector(".tail");
+                box.scrollHeight > box.clientHeight &&
+                  box.firstChild.getBoundingClientRect().bottom <= box.getBoundingClientRect().bottom }"""
+            )
+        )
+        self.expect(".tail", "4999 5000$")
+        command = self.browser.text('[aria-label="Output"] .command code')
+        self.assertRegex(self.cli(*shlex.split(command)[1:]), "^1\n2\n")
+        self.assert_fits_a_phone()
+
+        self.log_in(users(self.node, "add", "viewer", "--observe"))
+        self.visit("task", tasks="tasks-noisy", id=task)
+        self.expect("main", f"{task} Not permitted: ")
+
+    def test_an_unknown_name_has_no_actions(self):
+        self.start(1)
+        for view, params in ("job", {"name": "x"}), ("app", {"name": "x"}), ("task", {"id": "x"}):
+            self.visit(view, **params)
+            self.expect("main", rf"/x There is no such {view}\.$")
+
+    def test_every_holder_of_a_lock_is_listed(self):
+        self.start(1)
+        path = os.path.join(self.cluster.directory, "pool.lua")
+        with open(path, "w") as f:
+            f.write(POOL)
+        self.cli("apps", "deploy", "pool", path, "--trial", "0")
+        self.visit("work")
+        self.expect(
+            "Locks", r"migration n1\S* \d+ 0 pool .*\(limit 2\) \d+ 3 pool .*\(limit 2\) \d+$"
+        )
+        self.assertEqual(self.browser.text('[aria-label="Locks"]').count("(limit 2)"), 2)
+
+    def test_the_timeline_marks_merged_events(self):
+        self.start(1)
+        self.deploy("flaky", "bundled:worker", FLAKY)
+        self.expect("Timeline", r"Singleton flaky/crasher .*\d+ merged events")
+        self.assertEqual(self.browser.evaluate(COUNT_COVERED_SPANS), 0)
+        self.visit("work")
+        self.expect("Singletons", "flaky/crasher .* exited with code 1")
+        self.assert_fits_a_phone()
+
+    def test_times_name_their_zone(self):
+        node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
+        self.browser.call("Emulation.setTimezoneOverride", timezoneId="Asia/Tokyo")
+        self.addCleanup(self.browser.call, "Emulation.setTimezoneOverride", timezoneId="")
+        self.open_node(node)
+        for where in "Recent events", ".axis":
+            self.expect(where, r"\d\d:\d\d:\d\d GMT\+9")
+
     def test_many_tasks(self):
         self.start(1)
-        config = os.path.join(self.cluster.directory, "media.lua")
-        with open(config, "w") as f:
-            f.write(
-                'return { prefix = "tasks-media", kinds = { resize = { argv = { "false" } }, scan = { argv = { "true" } } } }'
-            )
-        self.cli("apps", "deploy", "media", "bundled:tasks", "--config", config, "--trial", "0")
+        self.deploy(
+            "media",
+            "bundled:tasks",
+            'return { prefix = "tasks-media", kinds = { resize = { argv = { "false" } }, scan = { argv = { "true" } } } }',
+        )
         self.visit("work")
         self.activate("main a", "tasks-media")
         self.expect("Tasks", "resize .* scan")
@@ -362,6 +414,10 @@ class Dashboard(unittest.TestCase):
         self.expect("Tasks", f"1–25 of 10,000 .* Attempt {ids[-1]} scan queued")
         self.activate("main a", "Next page")
         self.expect("Tasks", f"26–50 of 10,000 .* Attempt {ids[-26]} ")
+        self.browser.press("Enter")
+        self.expect("Tasks", "51–75 of")
+        self.activate("main a", "Previous page")
+        self.expect("Tasks", "26–50 of")
         choose("state", "failed")
         self.expect("Tasks", f"1–1 of 1 .* {ids[0]} resize failed .* retry --queue tasks-media")
         choose("kind", "scan")
@@ -373,14 +429,10 @@ class Dashboard(unittest.TestCase):
 
     def test_many_cron_jobs(self):
         self.start(1)
-        secret, config = (
-            os.path.join(self.cluster.directory, name) for name in ("secret", "jobs.lua")
-        )
+        secret = os.path.join(self.cluster.directory, "secret")
 
         def deploy(count):
-            with open(config, "w") as f:
-                f.write(MANY_JOBS % (count, secret))
-            self.cli("apps", "deploy", "many", "bundled:cron", "--config", config, "--trial", "0")
+            self.deploy("many", "bundled:cron", MANY_JOBS % (count, secret))
 
         with open(secret, "w") as f:
             f.write("hunter2")
@@ -402,6 +454,8 @@ class Dashboard(unittest.TestCase):
         self.assert_fits_a_phone()
         self.activate("main a", "Next")
         self.expect("Cron jobs", r"Failed j0026 .* 26 to 50 of 1100")
+        self.browser.press("Enter")  # "Next" has kept the focus.
+        self.expect("Cron jobs", r"Failed j0051 .* 51 to 75 of 1100")
         self.activate("main a", "1 paused")
         self.expect("Cron jobs", r"Failed j1100 sh .* paused by operator – – @yearly (?!.*j\d{4} )")
         self.visit("work", cron="many", search="J109")
@@ -433,7 +487,8 @@ class Dashboard(unittest.TestCase):
             "schedule": {"toString": 1},
         }
         records = {f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)}
-        records.update({f"many/{i:03}": i for i in range(250)})
+        records.update({f"many/{i:03}": i for i in range(450)})
+        records["--endpoints=other"] = "not an option"
         records.update(
             {"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"}
         )
@@ -454,8 +509,10 @@ class Dashboard(unittest.TestCase):
         self.expect("Locks", re.escape(r"\xff holder"))
         self.activate("main a", "(none)")
         self.expect("Tasks", f"{task} .* failed .* cannot run <i>")
-        self.visit("job", name="--endpoints=attacker")
-        self.expect("Runs", "moonkeeper cron run -- '--endpoints=attacker'")
+        self.activate("main a", task)
+        self.expect("Arguments", '"toString": 1')
+        self.visit("key", key="--endpoints=other")
+        self.expect("Value", "moonkeeper kv get -- '--endpoints=other'")
         self.visit("key", key="zero\0byte")
         self.expect("Value", "^Value hidden$")  # A command would refer to the key "zero".
         self.visit("keys")
@@ -465,7 +522,14 @@ class Dashboard(unittest.TestCase):
         self.visit("keys", prefix="many/")
         self.expect("Contents", "199 key .*Next page")
         self.activate("main a", "Next page")
-        self.expect("Contents", "Lease 200 key .* 249 key")
+        self.expect("Contents", "Lease 200 key .* 399 key")
+        self.assertEqual(self.browser.evaluate("scrollY"), 0)
+        self.browser.press("Enter")
+        self.expect("Contents", "Lease 400 key .* 449 key")
+        self.activate("main a", "Previous page")
+        self.expect("Contents", "Lease 200 key")
+        self.activate("main a", "First page")
+        self.expect("Contents", "Lease 000 key")
 
         self.visit("keys", prefix="x/")
         self.expect(
@@ -475,13 +539,17 @@ class Dashboard(unittest.TestCase):
         self.assertEqual(
             self.browser.evaluate("document.querySelectorAll('main :is(img, script)').length"), 0
         )
+        self.assertIn("two  spaces", self.browser.evaluate("document.body.innerText"))
+        self.assertTrue(  # The long name is also wrapped in a wide window.
+            self.browser.evaluate("document.querySelector('table').offsetWidth < innerWidth")
+        )
         links = self.browser.evaluate("[...document.querySelectorAll('td a')].map((a) => a.href)")
         self.assertEqual(len(links), len(HOSTILE_NAMES))
         for link, name in zip(links, sorted(HOSTILE_NAMES, key=os.fsencode)):
             self.browser.open(link)
             self.expect("Value", re.escape(records["x/" + name]))
             self.assert_fits_a_phone()
-            command = self.browser.evaluate("document.querySelector('.command code').textContent")
+            command = self.browser.evaluate("document.querySelector('.command code').innerText")
             self.assertEqual(self.run_in_shell("bash", command), os.fsencode(f"kv|get|x/{name}|"))
             self.run_in_shell(
                 "sh", command
@@ -490,7 +558,7 @@ class Dashboard(unittest.TestCase):
 
     def test_a_node_serves_the_dashboard(self):
         node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
-        self.browser.open(f"http://127.0.0.1:{node.http}/")
+        self.open_node(node)
         self.expect(".tiles", "Leader n1 .* 1 of 1")
         self.browser.evaluate(
             """window.send = fetch;  // Only one request of each refresh fails.
@@ -505,8 +573,7 @@ class Dashboard(unittest.TestCase):
 
     def test_a_delayed_refresh_is_not_shown_as_live(self):
         node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
-        self.browser.open(f"http://127.0.0.1:{node.http}/")
-        self.expect("#connection", "live")
+        self.open_node(node)
         self.browser.evaluate(
             """fetch = () => new Promise(() => {  // Hangs, and stops the clock 2 s later.
             const stoppedMs = Date.now() + 2000;

@@ -24,8 +24,8 @@ FLAGS = [
 
 
 class Browser:
-    """`errors` collects uncaught exceptions, console errors and security violations. `urls` collects
-    the requested URLs."""
+    """`errors` collects uncaught exceptions, console errors, security violations and responses with
+    the status 404. `urls` collects the requested URLs."""
 
     def __enter__(self):
         self.profile = tempfile.mkdtemp(prefix="moonkeeper-browser-")
@@ -86,6 +86,8 @@ class Browser:
             and params["type"] == "error"
             or event == "Log.entryAdded"
             and params["entry"]["source"] == "security"
+            or event == "Network.responseReceived"
+            and params["response"]["status"] == 404
         ):
             self.errors.append(params)
 
@@ -119,14 +121,16 @@ class Browser:
             ).split()
         )
 
-    def press_enter(self):
+    def press(self, key):
+        """Presses and releases "Enter" or "Tab"."""
+        code = {"Enter": 13, "Tab": 9}[key]
         for kind in "keyDown", "keyUp":
             self.call(
                 "Input.dispatchKeyEvent",
                 type=kind,
-                key="Enter",
-                text="\r",
-                windowsVirtualKeyCode=13,
+                key=key,
+                text=chr(code),
+                windowsVirtualKeyCode=code,
             )
 
     def emulate(self, width, height, scheme="light"):
