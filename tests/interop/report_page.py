@@ -94,6 +94,35 @@ class Page(ReportCase):
         self.assertRegex(self.browser.text("#events"), "receipt .* exit 0")
         self.assertNotIn("POST", self.browser.text("#events"))
 
+    def test_the_keyboard_selects_each_event(self):
+        self.show(code=1)
+        labels = self.browser.evaluate(
+            "[...document.querySelectorAll('#events td:nth-child(3)')].map((cell) => cell.textContent)"
+        )
+        self.assertGreater(len(labels), 5)
+        self.browser.evaluate("document.querySelector('#chart').focus()")
+        for position, label in enumerate(labels):
+            self.browser.press("Tab")
+            self.browser.press("Enter")
+            self.assertEqual(
+                self.browser.evaluate(
+                    "[document.querySelector('.selected').sectionRowIndex, details.firstChild.textContent]"
+                ),
+                [position, label],
+            )
+
+    def test_events_are_readable_in_a_narrow_window(self):
+        self.show(code=1)
+        for width in 360, 700:
+            self.browser.emulate(width, 740)
+            wait_until(lambda: self.browser.evaluate("innerWidth") == width, 30, "the new width")
+            clipped = self.browser.evaluate(
+                """[...document.querySelectorAll("html, #inspector div, th, td, td *")]
+                  .filter((box) => box.scrollWidth > box.clientWidth + 1).map((box) => box.textContent)"""
+            )
+            self.assertEqual(clipped, [])
+            self.assertEqual(self.browser.text("thead"), "Time (s) Node Event Outcome Source")
+
     def test_faults_and_roles_appear_in_both_modes(self):
         for flags in [], ["--real"]:
             self.browser.open("about:blank")

@@ -179,7 +179,7 @@ function describe(item) {
 
 function select(item) {
   chart.selected = item;
-  $("details").replaceChildren(...(item ? describe(item) : [element("h2", {}, "Click an event for details.")]));
+  $("details").replaceChildren(...(item ? describe(item) : [element("h2", {}, "Select an event for details.")]));
   update();
 }
 
@@ -188,13 +188,16 @@ function showTable() {
   const items = chart.items.filter((item) => item.start >= start && item.start <= end);
   const limit = items.length > TABLE_ROWS_MAX ? ` Only the first ${TABLE_ROWS_MAX} are listed; zoom in.` : "";
   setText("events-title", `Events that begin in the visible period: ${items.length}.${limit}`);
+  const hadFocus = $("events").contains(document.activeElement);
   $("events").replaceChildren(...items.slice(0, TABLE_ROWS_MAX).map((item) => {
     const className = `${item.isBlamed ? "blamed" : ""} ${item === chart.selected ? "selected" : ""}`;
+    // The button serves the keyboard. Its clicks reach the row.
     return element("tr", { className, onclick: () => select(item) },
       element("td", {}, formatTime(item.start)), element("td", {}, nameLane(item.node)),
-      element("td", {}, swatch(item), item.label),
+      element("td", {}, element("button", {}, swatch(item), item.label)),
       element("td", { className: item.isError ? "error" : "" }, item.outcome), element("td", {}, item.source));
   }));
+  if (hadFocus) $("events").querySelector(".selected button")?.focus({ preventScroll: true });
 }
 
 let isUpdatePending = false;
