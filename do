@@ -93,8 +93,9 @@ library_packages="libc6-dev libmsgpack-c-dev|libmsgpack-dev libjansson-dev libss
 build_packages="binutils ninja-build pkgconf|pkg-config protobuf-c-compiler $library_packages"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
-    chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
-    curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
+    chromium firefox-esr libnss3-tools nftables nginx promtool|prometheus python3-yaml
+    golang-etcd-server-dev golang-go python3-etcd3 curl knot redis-server lua-nginx-redis lua-redis
+    lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang-22 libclang-rt-22-dev" # includes the sanitizer and libFuzzer runtimes
 format_packages="black clang-format-22 git"
 lint_packages="clang-tidy-22 lua-check pyflakes3 shellcheck"
