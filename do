@@ -19,8 +19,8 @@ Usage: ./do COMMAND
       --quick           Run only the unit tests, Raft traces and fuzz corpora
       --long            Run the long simulations and the long tests on real processes
       --explorations    Search for faults that break the bundled scripts and the examples
-      --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, Knot DNS,
-                        nginx, Patroni, PostgreSQL, Prometheus and Redis
+      --interop         Run the interoperability tests; installs Chromium, etcd, Firefox, HAProxy,
+                        Knot DNS, nginx, Patroni, PostgreSQL, Prometheus and Redis
       --systemd         Test the Debian package on hosts that run systemd; requires root
       --vm              Exhaust the memory, CPU and processes of a virtual machine; requires root
       --arm64           Cross-compile, and run the quick tests and some simulations under qemu-user

@@ -32,6 +32,7 @@ apps deploy shop shop.lua --trial 0
 apps deploy cron bundled:cron --config cron.lua --trial 0
 apps deploy tasks bundled:tasks --config tasks.lua --trial 0
 apps deploy worker bundled:worker --config worker.lua --trial 0
+workers start mailer
 singletons move worker/mailer n2
 kv set order/1 paid
 cron run report --wait
