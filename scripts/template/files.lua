@@ -157,8 +157,8 @@ local function load(file)
   end
 end
 
--- Like load(), from the entries of a survey for the destination and the undo file beside it. Returns
--- false unless the destination exists and is settled.
+-- Like load(), from the entries of a survey for the destination and the undo file beside it.
+-- Returns false unless the destination exists and is settled.
 local function load_surveyed(file, destination, undo)
   if not destination.sha256 or not undo.is_missing then
     return false

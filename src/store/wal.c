@@ -283,7 +283,7 @@ enum err wal_save_watermark(struct wal *w, enum watermark_mode mode, struct errm
                                    .end_bytes = s->end_bytes,
                                    .last_index = w->last.index,
                                    .committed = w->committed,
-.is_commit_lost = w->is_commit_lost};
+                                   .is_commit_lost = w->is_commit_lost};
     return watermark_write(w->fs, w->uuid, &mark, mode, errmsg);
 }
 

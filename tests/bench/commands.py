@@ -144,7 +144,9 @@ def workers(binary):
                 b.report(command + size, command)
             follower = next(node for node in b.cluster.nodes if node is not b.leader).name
             b.report("drain" + size, f"drain {follower}", repetitions=1)
-            b.report("singletons rebalance" + size, "singletons rebalance", f"undrain {follower}", 1)
+            b.report(
+                "singletons rebalance" + size, "singletons rebalance", f"undrain {follower}", 1
+            )
 
 
 def programs(binary):

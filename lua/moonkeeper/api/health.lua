@@ -207,8 +207,8 @@ local function revert_unconfirmed(self, problems)
   return true
 end
 
--- Replaces the reported problems. Returns whether the check must be repeated soon, and whether all of
--- its problems are confirmed.
+-- Replaces the reported problems. Returns whether the check must be repeated soon, and whether all
+-- of its problems are confirmed.
 ---@param self health.Monitor
 local function replace_problems(self, problems)
   local is_unconfirmed = revert_unconfirmed(self, problems)

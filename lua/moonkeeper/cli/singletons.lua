@@ -334,8 +334,8 @@ local function choose_move(is_moved, wait_ms)
   return possible, ideal
 end
 
--- Exits if the work of an earlier move has failed since it started. Returns the moves whose work has
--- yet to stay up. A move is { old, successor }, with the entries from before and after it.
+-- Exits if the work of an earlier move has failed since it started. Returns the moves whose work
+-- has yet to stay up. A move is { old, successor }, with the entries from before and after it.
 local function check_started(started)
   if #started == 0 then
     return started

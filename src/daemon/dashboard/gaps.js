@@ -34,6 +34,12 @@ export const recordGaps = ({ isStale, contacted }) => [isStale ? STALE : describ
 /** Returns the gaps of an answer about the apps and the work that each node runs. */
 export const appGaps = (cluster) => listNodeGaps(cluster, describeAppGap);
 
+const hasPendingChecks = (status) => status.apps.some((app) => app.pending_checks?.count > 0);
+
+/** Returns the gaps of the verdict that there are no problems. */
+export const healthGaps = (cluster) => listNodeGaps(cluster, (status) =>
+  describeAppGap(status) ?? (hasPendingChecks(status) ? `${status.id} has not finished its first checks` : null));
+
 /** Returns the gaps of an answer to which each node contributes even without a leader. */
 export const memberGaps = (cluster) => listNodeGaps(cluster, () => null);
 

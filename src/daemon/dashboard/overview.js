@@ -3,7 +3,7 @@ import { attempt, failed, lacksLeader, list, listEvents, listJobs } from "./api.
 import { timelineChart } from "./chart.js";
 import { h } from "./dom.js";
 import { eventTable } from "./events.js";
-import { appGaps, gapNote, memberGaps } from "./gaps.js";
+import { gapNote, healthGaps, memberGaps } from "./gaps.js";
 import {
   badge, command, formatBytes, formatDuration, hrefOf, link, mono, NONE, note, nowrap, panel, plural, table,
   tiles, time, unlessFailed,
@@ -52,7 +52,7 @@ function describeHealth(cluster, groups) {
   const hasFailure = groups.some((group) => group.problem.severity !== "warning");
   if (hasFailure || memberGaps(cluster).length > 0) return ["Degraded", count, "bad"];
   if (groups.length > 0) return ["Warning", count, "warn"];
-  const [gap] = appGaps(cluster);
+  const [gap] = healthGaps(cluster);
   return gap ? ["Unknown", gap] : ["Healthy", "no problems", "good"];
 }
 

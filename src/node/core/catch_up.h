@@ -24,8 +24,8 @@ struct node;
 struct catch_up {
     bool done;
     bool is_commit_lost; /* See store_recovered. */
-    raft_term term;   /* Term of the most recent leader. */
-    raft_index index; /* Highest commit index that any leader reported in its first append. */
+    raft_term term;      /* Term of the most recent leader. */
+    raft_index index;    /* Highest commit index that any leader reported in its first append. */
     raft_index recovered_index; /* Commit index at startup. */
     raft_index replay_index;    /* Last entry that counts as replayed. Never increases. */
     raft_index start_index;     /* Once done, the last entry that precedes this process. */

@@ -102,7 +102,7 @@ struct store_commit node_durable_commit(struct node *n)
     const raft_index index = min_u64(n->commit_index, n->status.durable_index);
     return (struct store_commit){.entry = {.index = index, .term = raft_term_at(n->raft, index)},
                                  .current_term = raft_current_term(n->raft),
-.has_caught_up = node_has_caught_up(n)};
+                                 .has_caught_up = node_has_caught_up(n)};
 }
 
 bool node_is_leader(const struct node *n)

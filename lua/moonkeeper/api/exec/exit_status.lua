@@ -35,7 +35,7 @@ end
 
 --- Returns the error message for a failure, whose cause any user may see, or nil after a success.
 ---@param program string
----@param result { code: integer?, signal: string?, timed_out: boolean? }
+---@param result { code: integer?, signal: string?, timed_out: boolean?, leftovers: string? }
 ---@return string?
 function exit_status.publish_failure(program, result)
   local failure = exit_status.describe_failure(result)

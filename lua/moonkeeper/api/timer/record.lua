@@ -4,8 +4,8 @@
 --
 -- A failed call restarts the work, possibly on another node. Until a call succeeds, the state
 -- therefore describes the failures, so that each start of the timer continues their report and
--- their backoff. A new version of the app ends the backoff, and so does an operator who restarts the
--- app (apps/manager/timer_keys.lua), or who restarts or resets the singleton.
+-- their backoff. A new version of the app ends the backoff, and so does an operator who restarts
+-- the app (apps/manager/timer_keys.lua), or who restarts or resets the singleton.
 --
 -- A request that fails is repeated by the timer's task. If it failed the work instead, the restart
 -- would repeat a call that has succeeded.

@@ -33,8 +33,8 @@ local function is_of_local_app(state)
   return type(state) == "table" and state.work ~= nil and state.app_version == nil
 end
 
---- Deletes the records that were last written before a log index. Returns true on success. Each node
---- does that after its own instance of a purged app has stopped, so no late write remains.
+--- Deletes the records that were last written before a log index. Returns true on success. Each
+--- node does that after its own instance of a purged app has stopped, so no late write remains.
 function timer_keys.discard(name, before_index)
   return change_records(name, function(item)
     if item.version < before_index and not is_of_local_app(item.value) then
