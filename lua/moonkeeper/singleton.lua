@@ -26,6 +26,7 @@
 -- The number that ends a call of a check function is a stack level, as in error().
 local account = require "moonkeeper.util.account"
 local accounts = require "moonkeeper.work.accounts"
+local add_pending_check = require "moonkeeper.util.pending_checks"
 local budget = require "moonkeeper.api.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local core = require "moonkeeper.core"
@@ -660,6 +661,7 @@ return function(name, fn, opts)
   self.metrics = new_metrics(name)
   self.leave_registry = register_work(self)
   core.declare_work { singleton = name }
+  self.first_check = add_pending_check(self.title)
   self.task = core.spawn_daemon(run_candidate, self)
   core.set_urgent(self.task, URGENT)
   by_name[name] = self

@@ -20,11 +20,11 @@ def environment(extra=None):
     return kept
 
 
-def moonkeeper(*args, timeout=30, env=None):
+def moonkeeper(*args, timeout=30, env=None, stdin=subprocess.DEVNULL):
     """Runs the binary and returns a CompletedProcess with text output."""
     return subprocess.run(
         [BINARY, *args],
-        stdin=subprocess.DEVNULL,
+        stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

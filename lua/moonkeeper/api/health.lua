@@ -95,6 +95,7 @@ end
 ---@field changed table Event that causes an early check.
 ---@field since_ms table<string, integer> Time at which each problem of the last check first appeared.
 ---@field reported table<string, table> Problems that are being reported, by key.
+---@field first_check pending_checks.Check
 ---@field was_behind boolean? True if the last barrier has failed; see confirm_state().
 local Monitor = {}
 Monitor.__index = Monitor
@@ -243,9 +244,7 @@ end
 ---@param self health.Monitor
 local function check_loop(self, check, interval_ms, work_id)
   core.set_work_id(work_id)
-  local line = core.locate(check)
-  local first <close> =
-    add_pending_check(line and "the monitor at " .. line or "a built-in monitor")
+  local first <close> = self.first_check
   local wait_ms
   local has_result = false
   -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes
@@ -296,6 +295,9 @@ function health.monitor(check, opts)
     error("interval_ms must be positive", 2)
   end
   local self = setmetatable({ changed = task.event(), since_ms = {}, reported = {} }, Monitor)
+  -- The app counts as running before the tasks of its main chunk start.
+  local line = core.locate(check)
+  self.first_check = add_pending_check(line and "the monitor at " .. line or "a built-in monitor")
   core.spawn_shared(check_loop, self, check, opts.interval_ms or INTERVAL_MS, core.work_id(check))
   if opts.prefix then
     core.spawn_shared(watch_loop, self, opts.prefix)

@@ -636,7 +636,8 @@ return {
     summary = "write the keys of a file from kv export",
     about = "Write the keys in FILE whose values differ from the cluster's. If FILE is -, read it from "
       .. "stdin. All of its keys must start with PREFIX, which may be ''. The file, your permissions and "
-      .. "the free quota are checked first. FILE can have 1 GiB, and stdin 64 MiB. Expiring keys and "
+      .. "the free quota are checked first, the last only if you have the permission observe. "
+      .. "FILE can have 1 GiB, and stdin 64 MiB. Expiring keys and "
       .. "moonkeeper's own are never pruned, and the import fails if FILE has one. "
       .. "For the format, see kv export --help.\n\n"
       .. "The import is atomic if its changes fit one transaction: up to 128 keys and normally 1,600 KiB. "

@@ -29,7 +29,6 @@
 --   `is_stable`          the work has stayed up       none; the outage ends
 --
 -- A kept singleton (see singleton.reservation) is an error after DOWN_MS, even without a holder.
-local add_pending_check = require "moonkeeper.util.pending_checks"
 local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -57,6 +56,7 @@ local task = require "moonkeeper.api.task"
 
 --- The fields of a singleton that this module maintains.
 ---@class outage.Fields
+---@field first_check pending_checks.Check Ends with the first review of the singleton.
 ---@field outage singleton.Outage?
 ---@field stable_token integer? Token of the holder that was last found stable.
 ---@field stable_node string? Node of that holder.
@@ -570,7 +570,7 @@ function outages.monitor(self, find_obstacle, on_change)
     self.outage.since_ms = core.now_ms()
     self.outage.held_ms = core.now_ms()
   end
-  local first <close> = add_pending_check(self.title)
+  local first <close> = self.first_check
   while self.unsettled:wait() do
     local outage = self.outage
     local unsaved = self.unsaved_change

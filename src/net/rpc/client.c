@@ -18,9 +18,9 @@
 
 enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20, NOTICE_BYTES_MAX = 200 };
 #define NO_DEADLINE UINT64_MAX
-#define REFUSAL_REMEDY                                                                             \
-    "Look for a client that leaks connections. The node is running, and moonkeeper status on its " \
-    "host uses a separate socket"
+#define REFUSAL_REMEDY                                                                        \
+    "The node is running. Look for a client that leaks connections. Its client port and its " \
+    "local socket have separate limits"
 
 struct rpc_client {
     struct stream stream;
@@ -223,30 +223,6 @@ uint32_t rpc_client_queue(struct rpc_client *c, const char *method, struct bytes
     return msgid;
 }
 
-static enum err flush_until(struct rpc_client *c, uint64_t deadline_us, struct errmsg *errmsg)
-{
-    size_t sent = 0;
-    enum err e = ERR_OK;
-    while (sent < c->out.size && e == ERR_OK) {
-        ssize_t n = stream_write_some(&c->stream, c->out.data + sent, c->out.size - sent);
-        if (n >= 0) {
-            sent += (size_t)n;
-        } else if (errno == EAGAIN) {
-            e = wait_for(c, POLLOUT, deadline_us, errmsg);
-        } else if (errno != EINTR) {
-            e = err_format(errmsg, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
-                           strerror(errno));
-        }
-    }
-    buffer_consume(&c->out, sent);
-    return e;
-}
-
-enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct errmsg *errmsg)
-{
-    return flush_until(c, deadline_after(c, timeout_us), errmsg);
-}
-
 static enum err receive_bytes(struct rpc_client *c, uint64_t deadline_us, struct errmsg *errmsg)
 {
     for (;;) {
@@ -367,6 +343,40 @@ enum err rpc_client_receive(struct rpc_client *c, uint64_t timeout_us, struct rp
                             struct errmsg *errmsg)
 {
     return receive_until(c, deadline_after(c, timeout_us), out, errmsg);
+}
+
+/* A node that refuses a connection closes it at once, so a write can fail before its notice is read. */
+static enum err report_failed_write(struct rpc_client *c, int error, struct errmsg *errmsg)
+{
+    struct rpc_message notice;
+    if (!c->is_rpc && receive_until(c, 0, &notice, errmsg) == ERR_BUSY) {
+        return ERR_BUSY;
+    }
+    return err_format(errmsg, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
+                      strerror(error));
+}
+
+static enum err flush_until(struct rpc_client *c, uint64_t deadline_us, struct errmsg *errmsg)
+{
+    size_t sent = 0;
+    enum err e = ERR_OK;
+    while (sent < c->out.size && e == ERR_OK) {
+        ssize_t n = stream_write_some(&c->stream, c->out.data + sent, c->out.size - sent);
+        if (n >= 0) {
+            sent += (size_t)n;
+        } else if (errno == EAGAIN) {
+            e = wait_for(c, POLLOUT, deadline_us, errmsg);
+        } else if (errno != EINTR) {
+            e = report_failed_write(c, errno, errmsg);
+        }
+    }
+    buffer_consume(&c->out, sent);
+    return e;
+}
+
+enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct errmsg *errmsg)
+{
+    return flush_until(c, deadline_after(c, timeout_us), errmsg);
 }
 
 /* ---- calls ----------------------------------------------------------------------------------- */

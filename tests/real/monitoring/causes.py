@@ -31,6 +31,13 @@ class Causes(unittest.TestCase):
                 done = moonkeeper(*command.split(), "-e", endpoint, "--timeout", "500ms", env=env)
                 self.assertEqual(done.returncode, 1, done.stderr)
                 self.assertRegex(done.stderr, "too many connections: .*limits.clients")
+            # The node closes the connection while this request is being written.
+            arguments = "kv", "set", "a", "-", "-e", endpoint, "--timeout", "500ms"
+            value = pathlib.Path(cluster.directory, "value")
+            value.write_text("x" * 1_500_000)
+            with value.open() as stdin:
+                done = moonkeeper(*arguments, env=env, stdin=stdin)
+            self.assertIn("too many connections", done.stderr)
             endpoints = f"{endpoint},127.0.0.1:{other.client}"
             self.assertIn("connections_low", moonkeeper("status", "-e", endpoints, env=env).stdout)
             self.assertIn("connections_low", run_locally(full, "status").stdout)
@@ -72,6 +79,19 @@ class Causes(unittest.TestCase):
             self.assertNotIn("watermark", run_locally(lone, "status").stdout)
             self.assertIn("unknown or revoked token", moonkeeper(*remote, env=revoked).stderr)
             self.assertEqual(moonkeeper(*remote, env=kept).returncode, 0)
+
+    def test_status_right_after_a_deployment_has_the_first_results(self):
+        sources = {
+            "monitor": """mk.health.monitor(function()
+                return { x = { cause = "it is broken", severity = "error" } } end)""",
+            "singleton": 'mk.singleton("s", function() error "it is broken" end)',
+        }
+        with Cluster(BINARY, 1) as cluster:
+            node, app = cluster.nodes[0], pathlib.Path(cluster.directory, "app.lua")
+            for name, source in sources.items():
+                app.write_text('local mk = require "moonkeeper" ' + source)
+                run_locally(node, "apps", "deploy", name, app, "--trial", "0")
+                self.assertRegex(run_locally(node, "status").stdout, f"{name}.*it is broken")
 
     def test_failed_deployment_of_a_daemon_says_to_keep_it_in_the_foreground(self):
         with Cluster(BINARY, 1) as cluster:

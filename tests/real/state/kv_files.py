@@ -350,6 +350,8 @@ class Files(KvTest):
             self.assertRegex(done.stderr, r"need about \d+ more bytes.* quota's 1048576 are free")
         self.assertEqual(self.values(), {})
         self.load(numbered(count, "x" * 80))
+        self.load({key: "x" * (i % 2 * 160) for i, key in enumerate(numbered(count, ""))})
+        self.load(numbered(count, "x" * 80))
         # The deletions come last, so they make no room for the new keys.
         self.load({f"app/new/{i}": "x" * 80 for i in range(count)}, "app/ --prune", ERROR)
         self.node.set_quota(1 << 19)

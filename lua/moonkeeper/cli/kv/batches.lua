@@ -43,18 +43,36 @@ function batches.new_change(key, value, record)
   return change
 end
 
--- The largest value is written first, so that nothing has changed if the node refuses its size.
--- Deletions are last, so that an interruption cannot lose a value that moves to another key.
+-- Updates that shrink the state make room for the other writes. Deletions are last, so that an
+-- interruption cannot lose a value that moves to another key.
 ---@param a kv.Change
 ---@param b kv.Change
 ---@return boolean
 local function is_written_before(a, b)
-  local a_bytes = a.action == "delete" and 0 or a.bytes
-  local b_bytes = b.action == "delete" and 0 or b.bytes
-  if a_bytes ~= b_bytes then
-    return a_bytes > b_bytes
+  if (a.action == "delete") ~= (b.action == "delete") then
+    return b.action == "delete"
+  elseif a.action ~= "delete" and a.growth_bytes ~= b.growth_bytes then
+    return a.growth_bytes < b.growth_bytes
   end
   return a.key < b.key
+end
+
+-- The largest value is written first, so that nothing has changed if the node refuses its size.
+---@param changes kv.Change[]
+---@return kv.Change[]
+local function order(changes)
+  local ordered = table.move(changes, 1, #changes, 1, {})
+  local largest = 1
+  table.sort(ordered, is_written_before)
+  for i, change in ipairs(ordered) do
+    if change.action ~= "delete" and change.bytes > ordered[largest].bytes then
+      largest = i
+    end
+  end
+  if largest > 1 then
+    table.insert(ordered, 1, table.remove(ordered, largest))
+  end
+  return ordered
 end
 
 --- Divides the changes into lists of operations that normally fit a transaction.
@@ -62,13 +80,11 @@ end
 ---@return table[][] batches
 ---@return integer peak_bytes The most by which the state has grown after any of the batches.
 function batches.divide(changes)
-  local ordered = table.move(changes, 1, #changes, 1, {})
   local all = {}
   local batch = {}
   local bytes = 0
   local growth_bytes, peak_bytes = 0, 0
-  table.sort(ordered, is_written_before)
-  for _, change in ipairs(ordered) do
+  for _, change in ipairs(order(changes)) do
     if #all == 0 or #batch == TXN_OPS_MAX or bytes + change.bytes > COMMAND_BYTES_DEFAULT then
       peak_bytes = math.max(peak_bytes, growth_bytes)
       batch = {}
@@ -97,8 +113,8 @@ function batches.check_quota(verb, growth_bytes)
   local quota = cli.check(status, err).state.quota
   local free_bytes = math.max(0, quota.limit_bytes - quota.used_bytes)
   if growth_bytes > free_bytes then
-    local message =
-      "cannot %s: the keys need about %d more bytes, and only %d of the quota's %d are free"
+    local message = "cannot %s: the writes need about %d more bytes before any key is deleted, "
+      .. "and only %d of the quota's %d are free"
     -- With a quarter to spare, the state stays below the level of the warning quota_low.
     local enough_mib = (quota.used_bytes + growth_bytes) * 5 // 4 // MIB + 1
     cli.fail(
