@@ -32,6 +32,7 @@
 #include "node/core/promise_file.h"
 #include "node/core/replies.h"
 #include "node/core/roster.h"
+#include "node/core/silence.h"
 #include "node/events/commit_feed.h"
 #include "node/events/hook_events.h"
 #include "node/events/presence.h"

@@ -33,7 +33,8 @@ static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_byt
     uint64_t body = head_body_bytes(h);
     uint64_t children = head_children(h);
     /* Each value takes at least one byte, so oversized messages can be rejected early. */
-    if (s->position + h->head_bytes + body + children > max_bytes) {
+    s->bytes_min = s->position + h->head_bytes + body + children;
+    if (s->bytes_min > max_bytes) {
         return ERR_TOO_LARGE;
     }
     if (children > 0 && s->depth == max_depth) {

@@ -29,7 +29,8 @@ enum { RPC_CONTAINER_WEIGHT = 10 };
 
 /* State of an incremental message scan. Initialize it to zero. */
 struct rpc_scan {
-    size_t position; /* Bytes scanned. */
+    size_t position;    /* Bytes scanned. */
+    uint64_t bytes_min; /* Lower bound of the message's size, which explains TOO_LARGE. */
     uint32_t depth;
     uint64_t values; /* weighted value count; remains valid when the message is complete */
     uint32_t remaining[READER_DEPTH_MAX]; /* Remaining values per nesting level. */

@@ -1,6 +1,7 @@
 /* One connection of the RPC server: reads and dispatches its requests, writes its replies, and
  * applies backpressure. server_internal.h describes its lifetime. */
 #include <errno.h>
+#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -307,8 +308,9 @@ static bool send_request_error(struct rpc_connection *c, enum err e, struct byte
     } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
         snprintf(text, sizeof text, RPC_TOO_MANY_VALUES);
     } else if (e == ERR_TOO_LARGE) {
-        snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
-                 c->server->options.frame_bytes_max);
+        snprintf(text, sizeof text,
+                 "request exceeds the limit of %u bytes: it has at least %" PRIu64,
+                 c->server->options.frame_bytes_max, c->scan.bytes_min);
     } else {
         snprintf(text, sizeof text,
                  "requests must be [0, msgid, method, params], nested at most %d levels deep",

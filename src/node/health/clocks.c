@@ -97,7 +97,7 @@ void health_compare_clocks(struct node *n)
         }
         const int64_t origin_ms = link->health.clock_origin_ms;
         origins_ms[count++] = origin_ms;
-        if (!health_link_has_failed(n, link)) {
+        if (!silence_has_failed(n, link)) {
             connected++;
             if (llabs(origin_ms - own_ms) > MAJORITY_CLOCK_TOLERANCE_MS) {
                 contradicting++;
@@ -133,7 +133,7 @@ void health_check_clock(struct node *n, struct problems *out)
     double offset_ms = 0;
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         const struct peer_link *link = n->peers.links[i];
-        if (!link->health.has_report || health_link_has_failed(n, link)) {
+        if (!link->health.has_report || silence_has_failed(n, link)) {
             continue;
         }
         peers++;

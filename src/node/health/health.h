@@ -91,12 +91,6 @@ void health_check_scripts(struct node *n, struct problems *out);
 
 /* ---- links.c ---- */
 
-/* Returns how long a link can be silent before it is considered to have failed. */
-uint64_t health_link_timeout_us(const struct node *n);
-/* Returns true if either direction of the link has been silent for that long. */
-bool health_link_has_failed(const struct node *n, const struct peer_link *link);
-/* Returns true if the status lists the peer as unreachable, even if only as a warning. */
-bool health_is_unreachable(const struct node *n, const struct peer_link *link);
 /* Updates the time for which each link has been silent, and sends a report to each peer. */
 void health_sample_links(struct node *n);
 /* Sends a report at once, so that a peer can check its clock before it becomes the leader. */
@@ -135,8 +129,6 @@ void health_log_vote_delay(struct node *n);
 
 /* ---- monitor.c ---- */
 
-/* Returns the time between samples. */
-uint64_t health_interval_us(const struct node *n);
 void health_start(struct node *n);
 void health_tick(struct node *n, uint64_t now_us);
 uint64_t health_deadline(const struct node *n);

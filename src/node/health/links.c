@@ -10,18 +10,10 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
-
-enum { SILENT_SAMPLES_MAX = 8 };
-
-uint64_t health_link_timeout_us(const struct node *n)
-{
-    return max_u64(SILENT_SAMPLES_MAX * health_interval_us(n), 2 * n->options.raft.election_max_us);
-}
 
 static void send_report(struct node *n, const struct peer_link *link)
 {
@@ -44,10 +36,10 @@ void health_sample_links(struct node *n)
         }
         struct peer_health *peer = &link->health;
         if (!peer->heard) {
-            peer->inbound_silence_us += health_interval_us(n);
+            peer->inbound_silence_us += silence_sample_us(n);
         }
         if (peer->is_unheard) {
-            peer->outbound_silence_us += health_interval_us(n);
+            peer->outbound_silence_us += silence_sample_us(n);
         }
         peer->heard = false;
         peer->is_unheard = false;
@@ -151,28 +143,11 @@ static void check_release(struct node *n, const struct peer_link *link, struct p
 
 /* ---- links ---------------------------------------------------------------------------------- */
 
-static uint64_t get_silence_us(const struct peer_link *link)
-{
-    return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us);
-}
-
-bool health_link_has_failed(const struct node *n, const struct peer_link *link)
-{
-    return get_silence_us(link) >= health_link_timeout_us(n);
-}
-
-bool health_is_unreachable(const struct node *n, const struct peer_link *link)
-{
-    struct transport_error error;
-    return transport_find_error(n->ports.transport, link->id, &error) ||
-           health_link_has_failed(n, link);
-}
-
 /* Reports a link that has failed, or that the transport knows to be down. The latter is only a
  * warning until the link has also been silent for too long. */
 static void check_link(struct node *n, const struct peer_link *link, struct problems *out)
 {
-    if (!health_is_unreachable(n, link)) {
+    if (!silence_is_unreachable(n, link)) {
         return;
     }
     struct transport_error error;
@@ -183,13 +158,13 @@ static void check_link(struct node *n, const struct peer_link *link, struct prob
                      error.reason);
         return;
     }
-    bool is_inbound_silent = link->health.inbound_silence_us >= health_link_timeout_us(n);
+    bool is_inbound_silent = link->health.inbound_silence_us >= silence_timeout_us(n);
     const char *symptom = is_inbound_silent ? "no messages arrive from it"
                                             : "it does not receive this node's messages";
     struct problem *problem =
         problems_add(out, PROBLEM_PEER_UNREACHABLE, name, "%s is unreachable: %s", name,
                      is_down ? error.reason : symptom);
-    if (!health_link_has_failed(n, link)) {
+    if (!silence_has_failed(n, link)) {
         problem->severity = SEVERITY_WARNING;
     } else if (link->id == raft_leader(n->raft)) {
         problem->severity = SEVERITY_CRITICAL;
@@ -262,7 +237,7 @@ static struct voters count_voters(struct node *n, const struct membership *membe
             if (refusal_is_disk_full(n) || health_is_disk_failing(n)) {
                 v.unwritable++;
             }
-        } else if (link != NULL && !health_link_has_failed(n, link)) {
+        } else if (link != NULL && !silence_has_failed(n, link)) {
             v.reachable++;
             if (node_now(n) < link->full_until_us || link->health.disk_failing) {
                 v.unwritable++;
@@ -279,7 +254,7 @@ bool health_has_leader(struct node *n)
         return v.reachable > v.total / 2;
     }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
-    return raft_leader(n->raft) != 0 && link != NULL && !health_link_has_failed(n, link);
+    return raft_leader(n->raft) != 0 && link != NULL && !silence_has_failed(n, link);
 }
 
 static int compare_durations(const void *left, const void *right)
@@ -296,7 +271,7 @@ uint64_t health_majority_silence_us(struct node *n)
     for (uint32_t i = 0; i < members->count; i++) {
         if (members->at[i].voter) {
             const struct peer_link *link = peers_find(n, members->at[i].id); /* NULL: this node */
-            silences_us[voters++] = link != NULL ? get_silence_us(link) : 0;
+            silences_us[voters++] = link != NULL ? silence_duration_us(link) : 0;
         }
     }
     /* The voters / 2 + 1 shortest silences form a majority, and the longest of them decides. */

@@ -4,13 +4,6 @@
 #include "wire/map.h"
 #include "wire/writer.h"
 
-enum { INTERVAL_US_MIN = 500000, HEARTBEATS_PER_SAMPLE = 5 };
-
-uint64_t health_interval_us(const struct node *n)
-{
-    return max_u64(INTERVAL_US_MIN, HEARTBEATS_PER_SAMPLE * n->options.raft.heartbeat_us);
-}
-
 /* Returns true if the problem is serious or old enough for the log and the health_change event. */
 static bool is_announced(const struct node *n, const struct problem *p)
 {
@@ -18,7 +11,7 @@ static bool is_announced(const struct node *n, const struct problem *p)
         return p->severity != SEVERITY_WARNING;
     }
     if ((problem_kinds[p->code].flags & PROBLEM_FLAG_ROUTINE) != 0) {
-        return p->age_us >= health_link_timeout_us(n);
+        return p->age_us >= silence_timeout_us(n);
     }
     return true;
 }
@@ -64,7 +57,7 @@ static void announce_changes(struct node *n)
     for (uint32_t i = 0; i < current.count; i++) {
         struct problem *p = &current.at[i];
         const struct problem *old = problem_index_find(&previous_index, p);
-        p->age_us = old != NULL ? old->age_us + health_interval_us(n) : 0;
+        p->age_us = old != NULL ? old->age_us + silence_sample_us(n) : 0;
         bool is_new = old == NULL || !is_announced(n, old) || old->severity != p->severity;
         if (is_new && is_announced(n, p)) {
             announce(n, p, false);
@@ -85,7 +78,7 @@ static void announce_changes(struct node *n)
 
 void health_start(struct node *n)
 {
-    n->health.sample_us = node_now(n) + health_interval_us(n);
+    n->health.sample_us = node_now(n) + silence_sample_us(n);
     n->health.watermark_us = node_now(n) + HEALTH_WATERMARK_INTERVAL_US;
     health_log_vote_delay(n);
 }
@@ -99,7 +92,7 @@ void health_tick(struct node *n, uint64_t now_us)
     if (now_us < n->health.sample_us) {
         return;
     }
-    n->health.sample_us = now_us + health_interval_us(n);
+    n->health.sample_us = now_us + silence_sample_us(n);
     n->health.samples++;
     /* The measurements come first, because the later steps evaluate them. */
     health_sample_progress(n);

@@ -18,7 +18,7 @@ static void update_stall(const struct node *n, struct stall *s, bool waiting, ui
     bool continues = waiting && s->waiting && position == s->position;
     *s = (struct stall){.waiting = waiting,
                         .position = position,
-                        .duration_us = continues ? s->duration_us + health_interval_us(n) : 0};
+                        .duration_us = continues ? s->duration_us + silence_sample_us(n) : 0};
 }
 
 struct backlog {

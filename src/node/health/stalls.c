@@ -22,14 +22,14 @@ void stalls_detect_pause(struct node *n, uint64_t now_us)
             (struct stall_record){.duration_us = now_us - s->ran_us, .seen_us = now_us};
     }
     /* Even an idle node calls this function again, for its next heartbeat or health sample. */
-    uint64_t period_us = node_is_leader(n) ? o->heartbeat_us : health_interval_us(n);
+    uint64_t period_us = node_is_leader(n) ? o->heartbeat_us : silence_sample_us(n);
     s->ran_us = now_us;
     s->due_us = n->started ? now_us + period_us : 0;
 }
 
 static void record_sample(struct node *n, enum stall_kind kind, uint64_t duration_us)
 {
-    if (duration_us >= SAMPLES_MIN * health_interval_us(n)) {
+    if (duration_us >= SAMPLES_MIN * silence_sample_us(n)) {
         n->stalls.latest[kind] =
             (struct stall_record){.duration_us = duration_us, .seen_us = node_now(n)};
     }

@@ -158,7 +158,7 @@ static enum err check_target(struct node *n, raft_id target, struct errmsg *errm
         if (link == NULL || !m->voter || (target != 0 && m->id != target)) {
             continue;
         }
-        if (!health_is_unreachable(n, link)) {
+        if (!silence_is_unreachable(n, link)) {
             return ERR_OK;
         }
         has_voter = true;
