@@ -33,6 +33,9 @@ enum {
     COUNT_MAX = 10000,
     TTL_MIN_MS = 100,
     ADD_VERSION = 6, /* first version of kv.sm.lua with "add" */
+    /* With earlier versions, all writes under a subscription run in Lua. Only Lua has an instruction
+     * limit, so the nodes of different releases must choose the same path. */
+    SUBSCRIBED_VERSION = 6,
 };
 #define TTL_MAX_MS INT64_C(9000000000000) /* as in kv.sm.lua */
 
@@ -69,7 +72,7 @@ enum field {
     FIELD_VALUE = 4,
     FIELD_IF_VERSION = 8,
     FIELD_OP = 16,
-    FIELD_RESERVE = 32, /* ignored if the write fits within the quota */
+    FIELD_RESERVE = 32,
     FIELD_AMOUNT = 64,
     FIELD_TTL = 128,
 };
@@ -80,6 +83,7 @@ struct arguments {
     struct bytes value; /* raw MessagePack */
     uint64_t if_version;
     int64_t amount, ttl_ms;
+    bool reserve;
 };
 
 /* Returns the enum field with this name, or 0. */
@@ -123,7 +127,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->prefix = read_str_or_bin(r, KEY_BYTES_MAX - SUFFIX_BYTES);
             break;
         case FIELD_RESERVE:
-            read_bool(r);
+            a->reserve = read_bool(r);
             break;
         case FIELD_OP:
             a->op = read_str_or_bin(r, SIZE_MAX);
@@ -160,6 +164,8 @@ struct kv_context {
     const struct machine_kv_call *call;
     struct machine_kv *kv;
     struct buffer *result;
+    bool is_txn;
+    struct machine_kv_effects effects;
     /* Hashes of modified keys. A transaction may modify each key only once. */
     uint64_t changed[OPERATIONS_MAX];
     size_t changed_count;
@@ -172,6 +178,8 @@ static void init_context(struct machine_kv *kv, const struct machine_kv_call *ca
     out->call = call;
     out->kv = kv;
     out->result = result;
+    out->is_txn = false;
+    out->effects = (struct machine_kv_effects){0};
     out->changed_count = 0;
 }
 
@@ -279,13 +287,10 @@ static bool write_value(struct bytes value, struct buffer *out)
            value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
 }
 
-/* Notes that the command modifies a key. Returns false if it has already done so, or if a
- * subscription must record the change. A hash collision only leaves the command to Lua. */
-static bool mark_changed(struct kv_context *ctx, struct bytes key)
+/* Returns false if the transaction has already modified the key. A hash collision only leaves the
+ * command to Lua. */
+static bool is_first_change(struct kv_context *ctx, struct bytes key)
 {
-    if (subscriptions_match(ctx->call->subscriptions, key)) {
-        return false;
-    }
     uint64_t hash = XXH3_64bits(key.data, key.size);
     for (size_t i = 0; i < ctx->changed_count; i++) {
         if (ctx->changed[i] == hash) {
@@ -294,6 +299,22 @@ static bool mark_changed(struct kv_context *ctx, struct bytes key)
     }
     ctx->changed[ctx->changed_count++] = hash;
     return true;
+}
+
+/* Notes that the command is about to modify a key. Returns false if it must run in Lua. */
+static bool mark_changed(struct kv_context *ctx, struct bytes key)
+{
+    if (!ctx->effects.is_subscribed && subscriptions_match(ctx->call->subscriptions, key)) {
+        if (ctx->call->version < SUBSCRIBED_VERSION) {
+            return false;
+        }
+        /* A full backlog rejects the command after its write, so even one operation needs this. */
+        if (!ctx->is_txn) {
+            state_begin(ctx->call->state);
+        }
+        ctx->effects.is_subscribed = true;
+    }
+    return !ctx->is_txn || is_first_change(ctx, key);
 }
 
 /* Begins the record that replaces old, and keeps its lifetime. The caller must append the value. */
@@ -541,60 +562,54 @@ static bool run_operations(struct kv_context *ctx, struct reader *r)
         if (run == NULL || !run(ctx, &a) || ctx->result->size - start > RESULTS_BYTES_MAX) {
             return false;
         }
+        ctx->effects.uses_reserve |= a.reserve;
     }
     write_bool_field(ctx->result, "succeeded", true);
+    ctx->effects.uses_reserve |= fields == 2;
     bool is_supported =
         fields == 1 || (bytes_is(read_str_or_bin(r, SIZE_MAX), "reserve") && read_bool(r));
     return is_supported && reader_end(r) == ERR_OK;
 }
 
-/* Runs a transaction atomically. */
-static bool txn(struct kv_context *ctx, struct reader *r)
+/* Runs an operation outside a transaction. It makes all of its checks before its only write. */
+static bool run_single(struct kv_context *ctx, operation_fn operation, struct reader *r)
 {
-    state_begin(ctx->call->state);
-    bool done = run_operations(ctx, r);
-    if (done) {
-        state_commit(ctx->call->state);
-    } else {
-        state_rollback(ctx->call->state);
+    struct arguments a;
+    if (!read_arguments(r, &a) || reader_end(r) != ERR_OK || (a.given & FIELD_OP) != 0) {
+        return false;
     }
-    return done;
+    ctx->effects.uses_reserve = a.reserve;
+    return operation(ctx, &a);
 }
 
-/* Runs one operation, or a transaction if operation is NULL. A single operation needs no rollback,
- * because it makes all of its checks before its only write. */
-static bool run(struct machine_kv *kv, const struct machine_kv_call *call, operation_fn operation,
-                struct buffer *result)
+bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
+                      struct buffer *result, struct machine_kv_effects *effects_out)
 {
     struct kv_context ctx;
     init_context(kv, call, result, &ctx);
     struct reader r = reader_of(call->args);
-    size_t start = result->size;
+    const size_t start = result->size;
+    const operation_fn operation = lookup_operation(call->name);
     bool done;
     if (operation != NULL) {
-        struct arguments a;
-        done = read_arguments(&r, &a) && reader_end(&r) == ERR_OK && (a.given & FIELD_OP) == 0 &&
-               operation(&ctx, &a);
+        done = operation != get && run_single(&ctx, operation, &r); /* get is only a query */
+    } else if (bytes_is(call->name, "txn")) {
+        ctx.is_txn = true;
+        state_begin(call->state);
+        done = run_operations(&ctx, &r);
     } else {
-        done = txn(&ctx, &r);
+        done = bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
     }
     if (!done) {
+        if (state_in_transaction(call->state)) {
+            state_rollback(call->state);
+        }
         result->size = start;
+    } else if (ctx.is_txn && !ctx.effects.is_subscribed) {
+        state_commit(call->state);
     }
+    *effects_out = ctx.effects;
     return done;
-}
-
-bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
-                      struct buffer *result)
-{
-    operation_fn operation = lookup_operation(call->name);
-    if (operation != NULL) {
-        return operation != get && run(kv, call, operation, result); /* get is only a query */
-    }
-    if (bytes_is(call->name, "txn")) {
-        return run(kv, call, NULL, result);
-    }
-    return bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
 }
 
 /* ---- ranges --------------------------------------------------------------------------------- */
@@ -783,14 +798,14 @@ static bool list(struct kv_context *ctx, const struct range *range)
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result)
 {
-    if (!bytes_is(call->name, "list")) {
-        return bytes_is(call->name, "get") && run(kv, call, get, result);
-    }
     struct kv_context ctx;
     init_context(kv, call, result, &ctx);
-    struct range range;
     struct reader r = reader_of(call->args);
-    return read_range(&r, &range) && list(&ctx, &range);
+    if (bytes_is(call->name, "get")) {
+        return run_single(&ctx, get, &r);
+    }
+    struct range range;
+    return bytes_is(call->name, "list") && read_range(&r, &range) && list(&ctx, &range);
 }
 
 /* ---- other fields of the kv state machine ---------------------------------------------------- */

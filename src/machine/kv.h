@@ -76,7 +76,6 @@ uint64_t machine_kv_compacted(const struct state *state);
  * unchanged, if the call must run in Lua. */
 struct machine_kv_call {
     struct state *state;
-    /* Writes to keys under a subscribed prefix are handled in Lua. */
     const struct subscriptions *subscriptions;
     uint64_t index; /* entry index; last applied index for a query */
     struct bytes name;
@@ -87,8 +86,14 @@ struct machine_kv_call {
     int64_t cluster_time_ms;
     struct bytes user; /* empty if unrestricted */
 };
+/* What the caller of machine_kv_apply() must know to finish the command. */
+struct machine_kv_effects {
+    /* A subscription covers one of the changes, so they are left in an open transaction. */
+    bool is_subscribed;
+    bool uses_reserve; /* the command has requested the quota reserve */
+};
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
-                      struct buffer *result);
+                      struct buffer *result, struct machine_kv_effects *effects_out);
 /* The part of machine_kv_apply() for "lease_keep" with only the "ids" of live leases. */
 bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
                             struct buffer *result);

@@ -40,6 +40,9 @@ struct invocation {
     uint64_t instructions_max; /* 0: the replicated limit plus an allowance for the arguments */
     struct buffer *result;
     struct errmsg *errmsg;
+    /* Set only for commands. */
+    size_t result_start;   /* size of `result` before the command */
+    uint64_t before_bytes; /* state_charged_bytes() before the command */
 };
 
 /* Pushes the table of functions, and above it the requested one. Errors: NOT_FOUND. */
@@ -181,22 +184,6 @@ static struct machine_kv_call make_kv_call(const struct invocation *in, uint64_t
                                     .args = bytes_of(r->at, reader_left(r))};
 }
 
-/* Applies a kv command in C. Returns false, with no effect, if it must run in Lua. */
-static bool try_fast_path(const struct invocation *in, const struct machine_command *command)
-{
-    struct machine_kv_call call = make_kv_call(in, command->at.index);
-    call.limit_bytes = command->quota != NULL ? command->quota->limit_bytes : UINT64_MAX;
-    call.version = in->machine->info.version;
-    call.cluster_time_ms = command->at.cluster_time_ms;
-    call.user = command->user;
-    if (!in->machine->is_builtin_kv || !machine_kv_apply(&in->m->kv, &call, in->result)) {
-        return false;
-    }
-    in->m->spent = 0;
-    in->machine->dumped_index = 0;
-    return true;
-}
-
 uint64_t machines_refused_bytes(const struct machines *m)
 {
     return m->refused_bytes;
@@ -232,21 +219,55 @@ static bool is_kv(const struct machine *machine)
     return strcmp(machine->info.name, "kv") == 0;
 }
 
-/* Checks the quota and records the changes of a successful command for subscribers. Errors:
- * QUOTA_EXCEEDED. */
-static enum err finish_command(const struct invocation *in, const struct machine_command *command,
-                               uint64_t before_bytes)
+/* Checks the quota and records the changes of a successful command for subscribers. On failure,
+ * replaces the command's result with nil. Errors: QUOTA_EXCEEDED (the caller must roll back). */
+static enum err finish_command(const struct invocation *in, const struct machine_command *command)
 {
-    enum err e = machine_check_quota(in->m, command->quota, before_bytes, in->errmsg);
-    if (e != ERR_OK || !is_kv(in->machine)) {
-        return e;
+    struct machines *m = in->m;
+    enum err e = machine_check_quota(m, command->quota, in->before_bytes, in->errmsg);
+    if (e == ERR_OK && is_kv(in->machine)) {
+        const struct subscriptions_write write = {
+            .command = command,
+            .uses_reserve = m->run.quota_class != QUOTA_NORMAL,
+            .before_bytes = in->before_bytes,
+            .refused_bytes = &m->refused_bytes,
+        };
+        e = subscriptions_capture(&m->subscriptions, &write, in->errmsg);
     }
-    const struct subscriptions_write write = {.command = command,
-                                              .uses_reserve =
-                                                  in->m->run.quota_class != QUOTA_NORMAL,
-                                              .before_bytes = before_bytes,
-                                              .refused_bytes = &in->m->refused_bytes};
-    return subscriptions_capture(&in->m->subscriptions, &write, in->errmsg);
+    if (e != ERR_OK) {
+        in->result->size = in->result_start;
+        write_nil(in->result);
+    }
+    return e;
+}
+
+/* Applies a kv command in C. Returns false, with no effect, if it must run in Lua. */
+static bool try_fast_path(const struct invocation *in, const struct machine_command *command,
+                          enum err *outcome)
+{
+    struct machines *m = in->m;
+    struct machine_kv_call call = make_kv_call(in, command->at.index);
+    call.limit_bytes = command->quota != NULL ? command->quota->limit_bytes : UINT64_MAX;
+    call.version = in->machine->info.version;
+    call.cluster_time_ms = command->at.cluster_time_ms;
+    call.user = command->user;
+    struct machine_kv_effects effects;
+    if (!in->machine->is_builtin_kv || !machine_kv_apply(&m->kv, &call, in->result, &effects)) {
+        return false;
+    }
+    m->spent = 0;
+    *outcome = ERR_OK;
+    if (effects.is_subscribed) {
+        m->run.quota_class = effects.uses_reserve ? QUOTA_RESERVE : QUOTA_NORMAL;
+        *outcome = finish_command(in, command);
+        if (*outcome != ERR_OK) {
+            state_rollback(m->state);
+            return true;
+        }
+        state_commit(m->state);
+    }
+    in->machine->dumped_index = 0;
+    return true;
 }
 
 void machine_begin_changes(struct machines *m, const struct machine *machine)
@@ -302,20 +323,16 @@ static enum err run_command(struct invocation *in, const struct machine_command 
                                command->payload.size / UNTRUSTED_TXN_BYTES_PER_INSTRUCTION;
     }
     in->functions_ref = in->machine->apply_ref;
-    size_t start = in->result->size;
-    uint64_t before_bytes = state_charged_bytes(m->state);
-    set_command_meta(m, command, before_bytes);
+    set_command_meta(m, command, in->before_bytes);
     machine_begin_changes(m, in->machine);
     enum err e = run_function(in);
-    if (e == ERR_OK && finish_command(in, command, before_bytes) != ERR_OK) {
-        e = ERR_QUOTA_EXCEEDED;
-        in->result->size = start;
-        write_nil(in->result);
+    if (e == ERR_OK) {
+        e = finish_command(in, command);
     }
     clear_command_meta(m);
     machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {
-        in->result->size = start;
+        in->result->size = in->result_start;
     }
     return e;
 }
@@ -324,7 +341,14 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
                         struct buffer *result, struct errmsg *errmsg)
 {
     ASSERT(!state_in_transaction(m->state));
-    struct invocation in = {.m = m, .kind = "command", .result = result, .errmsg = errmsg};
+    struct invocation in = {
+        .m = m,
+        .kind = "command",
+        .result = result,
+        .errmsg = errmsg,
+        .result_start = result->size,
+        .before_bytes = state_charged_bytes(m->state),
+    };
     enum err e = find_machine(&in, command->machine);
     if (e == ERR_OK) {
         e = read_payload(&in, command->payload);
@@ -334,8 +358,8 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
         return e;
     }
     /* A bundled state machine is never in maintenance, so the fast path can come first. */
-    if (try_fast_path(&in, command)) {
-        return ERR_OK;
+    if (try_fast_path(&in, command, &e)) {
+        return e;
     }
     if (maintenance_handles(in.machine, in.name)) {
         m->spent = 0;

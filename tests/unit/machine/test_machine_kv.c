@@ -5,9 +5,10 @@
 #include "base/match.h"
 #include "base/rng.h"
 #include "lua/json.h"
+#include "machine/subscriptions/backlog.h"
 #include "wire/view.h"
 
-enum { COMMANDS = 20000, SEEDS_IN_CI = 5, KEYS = 24 };
+enum { COMMANDS = 20000, SEEDS_IN_CI = 5, SUBSCRIBED_SEEDS_IN_CI = 2, KEYS = 24 };
 
 /* ---- Command generation ---------------------------------------------------------------------- */
 
@@ -335,6 +336,49 @@ static const char *generate_lease_command(struct rng *rng, struct buffer *out)
     return chance(rng, 20) ? "" : user;
 }
 
+/* Generates a request about one of a few subscriptions, whose prefixes overlap and whose backlogs
+ * fill up. Acknowledgments need the ID and the sequence numbers, which are read from the state. */
+static void generate_subscription_command(struct rng *rng, const struct state *state,
+                                          struct buffer *out)
+{
+    static const char *const names[] = {"a", "ab", "b"};
+    static const char *const prefixes[] = {"", "k", "k1", "k2", "q/", "\xc3", "unused/"};
+    const char *name = names[rng_range(rng, 0, sizeof names / sizeof *names)];
+    struct subscription s;
+    write_array(out, 2);
+    if (!subscription_find(state, name, &s) || chance(rng, 5)) {
+        write_text(out, "subscribe");
+        write_map(out, 4);
+        write_text(out, "prefix");
+        write_bin(out,
+                  bytes_of_string(prefixes[rng_range(rng, 0, sizeof prefixes / sizeof *prefixes)]));
+        write_u64_field(out, "max_bytes", rng_range(rng, 1, 20000));
+        write_text_field(out, "on_full", chance(rng, 50) ? "drop" : "reject");
+    } else if (chance(rng, 10)) {
+        write_text(out, "unsubscribe");
+        write_map(out, 1);
+    } else {
+        write_text(out, "acknowledge");
+        write_map(out, 4);
+        write_u64_field(out, "id", s.id);
+        write_text_field(out, "app", s.app);
+        write_u64_field(out, "sequence", rng_range(rng, s.acknowledged, s.sequence + 1));
+    }
+    write_text_field(out, "name", name);
+}
+
+/* Returns a quota that is either far away, or nearly or already exhausted. */
+static struct machine_quota generate_quota(struct rng *rng, const struct state *state)
+{
+    enum { NEAR_BYTES = 2000, FAR_BYTES = 1 << 30 };
+    const uint64_t room_bytes = chance(rng, 30) ? rng_range(rng, 0, NEAR_BYTES) : FAR_BYTES;
+    const uint64_t limit_bytes = state_charged_bytes(state) + room_bytes - NEAR_BYTES / 10;
+    return (struct machine_quota){
+        .limit_bytes = limit_bytes,
+        .reserve_limit_bytes = limit_bytes + rng_range(rng, 0, NEAR_BYTES),
+    };
+}
+
 /* ---- Comparison ------------------------------------------------------------------------------ */
 
 static enum err run_as(struct host *h, const char *user, struct bytes payload)
@@ -342,7 +386,9 @@ static enum err run_as(struct host *h, const char *user, struct bytes payload)
     const struct machine_command c = {.machine = bytes_of_string("kv"),
                                       .payload = payload,
                                       .user = bytes_of_string(user),
-                                      .at = next_entry(h)};
+                                      .at = next_entry(h),
+                                      .fence = h->fence,
+                                      .quota = h->quota};
     buffer_clear(&h->result);
     h->errmsg.text[0] = 0;
     return machines_apply(h->machines, &c, &h->result, &h->errmsg);
@@ -374,6 +420,8 @@ static void assert_same(const struct host *in_c, const struct host *in_lua, enum
     assert_string_equal(in_c->errmsg.text, in_lua->errmsg.text);
     assert_true(bytes_equal(buffer_bytes(&in_c->result), buffer_bytes(&in_lua->result)));
     assert_true(state_hash_equal(state_hash(in_c->state), state_hash(in_lua->state)));
+    assert_int_equal(machines_refused_bytes(in_c->machines),
+                     machines_refused_bytes(in_lua->machines));
 }
 
 /* Creates a host with `appended` added to the kv source. The source is excluded from the state
@@ -431,6 +479,58 @@ static void c_and_lua_agree_on_random_commands(void **ctx)
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS_IN_CI; seed++) {
         assert_in_range(compare(seed), COMMANDS / 3, COMMANDS);
+    }
+}
+
+/* Returns the number of changes that all subscriptions have recorded or dropped. */
+static uint64_t count_captured(const struct host *h)
+{
+    const struct subscriptions *all = machines_subscriptions(h->machines);
+    uint64_t count = 0;
+    for (uint32_t i = 0; i < all->count; i++) {
+        struct subscription s;
+        assert_true(subscription_find(h->state, all->at[i].name, &s));
+        count += s.sequence;
+    }
+    return count;
+}
+
+/* Runs one seed with subscriptions and a quota. Returns the number of commands whose changes were
+ * captured from the C implementation. */
+static uint32_t compare_subscribed(uint64_t seed)
+{
+    struct host *in_c = new_kv(""), *in_lua = new_kv("\n");
+    struct rng rng;
+    struct buffer payload = {0};
+    struct machine_quota quota;
+    uint32_t taken = 0;
+    rng_seed(&rng, seed);
+    in_c->fence = in_lua->fence = 1;
+    in_c->quota = in_lua->quota = &quota;
+    for (uint32_t i = 0; i < COMMANDS; i++) {
+        buffer_clear(&payload);
+        if (chance(&rng, 90)) {
+            generate_command(&rng, in_c->index + 1, &payload);
+        } else {
+            generate_subscription_command(&rng, in_c->state, &payload);
+        }
+        quota = generate_quota(&rng, in_c->state);
+        const uint64_t captured = count_captured(in_c);
+        const enum err e = run(in_c, buffer_bytes(&payload));
+        taken += count_captured(in_c) > captured && machines_last_cost(in_c->machines) == 0;
+        assert_same(in_c, in_lua, e, run(in_lua, buffer_bytes(&payload)));
+    }
+    buffer_close(&payload);
+    host_free(in_c);
+    host_free(in_lua);
+    return taken;
+}
+
+static void c_and_lua_agree_under_subscriptions(void **ctx)
+{
+    (void)ctx;
+    for (uint64_t seed = 1; seed <= SUBSCRIBED_SEEDS_IN_CI; seed++) {
+        assert_in_range(compare_subscribed(seed), COMMANDS / 10, COMMANDS);
     }
 }
 
@@ -573,11 +673,13 @@ int main(int argc, char **argv)
         for (uint64_t seed = first; seed < first + seeds; seed++) {
             printf("seed %llu\n", (unsigned long long)seed);
             compare(seed);
+            compare_subscribed(seed);
         }
         return 0;
     }
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(c_and_lua_agree_on_random_commands),
+        cmocka_unit_test(c_and_lua_agree_under_subscriptions),
         cmocka_unit_test(c_and_lua_agree_on_combined_renewals),
         cmocka_unit_test(add_to_an_expiring_key_takes_the_fast_path),
         cmocka_unit_test(new_user_cannot_renew_the_leases_of_a_removed_namesake),
