@@ -1,17 +1,26 @@
 #include "base/hex.h"
 
+static const uint8_t lowercase_digits[] = "0123456789abcdef";
+
 void hex_add(struct buffer *out, struct bytes data)
 {
-    static const uint8_t digits[] = "0123456789abcdef";
     if (data.size == 0) {
         return;
     }
     uint8_t *text = buffer_reserve(out, 2 * data.size);
     for (size_t i = 0; i < data.size; i++) {
-        text[2 * i] = digits[data.data[i] >> 4];
-        text[2 * i + 1] = digits[data.data[i] & 15];
+        text[2 * i] = lowercase_digits[data.data[i] >> 4];
+        text[2 * i + 1] = lowercase_digits[data.data[i] & 15];
     }
     out->size += 2 * data.size;
+}
+
+void hex_format_u64(uint64_t number, char out[HEX_U64_DIGITS])
+{
+    for (int i = HEX_U64_DIGITS - 1; i >= 0; i--) {
+        out[i] = (char)lowercase_digits[number & 15];
+        number >>= 4;
+    }
 }
 
 static int digit_value(uint8_t c)
