@@ -1,12 +1,11 @@
 #include "machine/kv.h"
 
-#include <inttypes.h>
 #include <sha2.h>
 #include <stdckdint.h>
-#include <stdio.h>
 #include <string.h>
 #include <xxhash.h>
 
+#include "base/hex.h"
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "machine/internal.h"
@@ -18,8 +17,8 @@
 
 enum {
     KEY_BYTES_MAX = 1024,
-    SUFFIX_BYTES = 16, /* the hexadecimal log index that "create" appends to a prefix */
-    RECORD_FIELDS = 5, /* [version, created, changes, lifetime, value] */
+    SUFFIX_BYTES = HEX_U64_DIGITS, /* the log index that "create" appends to a prefix */
+    RECORD_FIELDS = 5,             /* [version, created, changes, lifetime, value] */
     OPERATIONS_MAX = 128,
     /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
@@ -451,9 +450,9 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    char text[KEY_BYTES_MAX + 1];
+    char text[KEY_BYTES_MAX];
     memcpy(text, a->prefix.data, a->prefix.size);
-    snprintf(text + a->prefix.size, SUFFIX_BYTES + 1, "%016" PRIx64, ctx->call->index);
+    hex_format_u64(ctx->call->index, text + a->prefix.size);
     struct bytes key = bytes_of(text, a->prefix.size + SUFFIX_BYTES);
     struct bytes path = record_path(ctx, key);
     struct kv_record old;

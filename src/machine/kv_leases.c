@@ -1,8 +1,6 @@
 /* The fast path for keep_leases() in kv.sm.lua; see kv.h. */
-#include <inttypes.h>
-#include <stdio.h>
-
 #include "base/assert.h"
+#include "base/hex.h"
 #include "machine/internal.h"
 #include "machine/kv.h"
 #include "machine/st_inline.h"
@@ -76,9 +74,10 @@ static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call
 /* Builds the state key of a lease's entry in st.deadlines, like deadline_key() in kv.sm.lua. */
 static struct bytes build_deadline_path(uint64_t deadline_ms, int64_t id, struct buffer *path)
 {
-    char text[2 * 16 + 1];
-    snprintf(text, sizeof text, "%016" PRIx64 "%016" PRIx64, deadline_ms, (uint64_t)id);
-    return build_path("deadlines", make_key(bytes_of_string(text)), path);
+    char text[2 * HEX_U64_DIGITS];
+    hex_format_u64(deadline_ms, text);
+    hex_format_u64((uint64_t)id, text + HEX_U64_DIGITS);
+    return build_path("deadlines", make_key(bytes_of(text, sizeof text)), path);
 }
 
 static void store(struct state *state, struct bytes path, const struct buffer *value)

@@ -1,13 +1,11 @@
 #include "machine/subscriptions/backlog.h"
 
-#include <inttypes.h>
-#include <stdio.h>
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/hex.h"
 #include "base/text.h"
 #include "machine/internal.h"
-#include "machine/st_path.h"
 #include "state/state.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -16,32 +14,37 @@ enum {
     SUBSCRIPTION_FIELDS = 12,
     ROW_FIELDS = 5,
     FIELD_BYTES_MAX = SUBSCRIPTION_NAME_BYTES_MAX + 32, /* fits "backlog/NAME/SEQUENCE" */
+    /* Space that spares a buffer from growing, apart from the texts and changes that it holds. */
+    PATH_BYTES = FIELD_BYTES_MAX + 16,
+    NUMBERS_BYTES = 128,
     BATCH_BYTES_MAX = 256 << 10, /* the first row of a batch may exceed this limit */
 };
 
 /* ---- state keys: the caller closes the returned buffer --------------------------------------- */
 
-static struct buffer field_path(const char *field)
+static struct buffer field_path(const char *field, const char *end)
 {
     struct buffer path = {0};
+    buffer_reserve(&path, PATH_BYTES);
     machine_data_prefix(&path, "kv");
-    st_path_add(&path,
-                &(struct value_key){.kind = VALUE_KEY_STRING, .string = bytes_of_string(field)});
+    machine_kv_add_key(bytes_of(field, (size_t)(end - field)), &path);
     return path;
 }
 
 static struct buffer subscription_path(const char *name)
 {
+    ASSERT(strlen(name) <= SUBSCRIPTION_NAME_BYTES_MAX);
     char field[FIELD_BYTES_MAX];
-    snprintf(field, sizeof field, "subscription/%s", name);
-    return field_path(field);
+    return field_path(field, stpcpy(stpcpy(field, "subscription/"), name));
 }
 
 static struct buffer row_path(const struct subscription *s, uint64_t sequence)
 {
     char field[FIELD_BYTES_MAX];
-    snprintf(field, sizeof field, "backlog/%s/%016" PRIx64, s->name, sequence);
-    return field_path(field);
+    char *end = stpcpy(stpcpy(field, "backlog/"), s->name);
+    *end++ = '/';
+    hex_format_u64(sequence, end);
+    return field_path(field, end + HEX_U64_DIGITS);
 }
 
 /* ---- subscriptions --------------------------------------------------------------------------- */
@@ -87,6 +90,7 @@ bool subscription_find(const struct state *state, const char *name, struct subsc
 void subscription_save(struct state *state, const struct subscription *s)
 {
     struct buffer path = subscription_path(s->name), record = {0};
+    buffer_reserve(&record, NUMBERS_BYTES + s->prefix_bytes);
     write_array(&record, SUBSCRIPTION_FIELDS);
     write_text(&record, s->name);
     write_text(&record, s->app);
@@ -172,20 +176,35 @@ static uint64_t sequence_before(const struct row *row)
     return row->sequence - row->count;
 }
 
-/* Finds the first row that ends after a sequence number. Returns false if there is none. */
-static bool find_row(const struct state *state, const struct subscription *s, uint64_t after,
-                     struct row *out)
+/* Iterator over the rows of one subscription. The state must not change while it is open. */
+struct rows {
+    struct state_cursor cursor;
+    bool is_on_entry;
+    struct buffer end; /* state key that follows the last row */
+};
+
+/* Starts at the first row that ends after a sequence number. */
+static void rows_init(struct rows *rows, const struct state *state, const struct subscription *s,
+                      uint64_t after)
 {
-    struct state_cursor c;
-    struct buffer first = row_path(s, after + 1), end = row_path(s, UINT64_MAX);
-    bool found =
-        state_seek(&c, state, buffer_bytes(&first)) && bytes_compare(c.key, buffer_bytes(&end)) < 0;
+    struct buffer first = row_path(s, after + 1);
+    rows->is_on_entry = state_seek(&rows->cursor, state, buffer_bytes(&first));
+    rows->end = row_path(s, UINT64_MAX);
     buffer_close(&first);
-    buffer_close(&end);
-    if (!found) {
+}
+
+static void rows_close(struct rows *rows)
+{
+    buffer_close(&rows->end);
+}
+
+/* Returns false after the last row. */
+static bool rows_next(struct rows *rows, struct row *out)
+{
+    if (!rows->is_on_entry || bytes_compare(rows->cursor.key, buffer_bytes(&rows->end)) >= 0) {
         return false;
     }
-    struct reader r = reader_of(c.value);
+    struct reader r = reader_of(rows->cursor.value);
     read_array_of(&r, ROW_FIELDS);
     out->sequence = read_u64(&r);
     out->index = read_u64(&r);
@@ -193,7 +212,19 @@ static bool find_row(const struct state *state, const struct subscription *s, ui
     out->cluster_time_ms = read_i64(&r);
     out->count = read_array(&r) / 2;
     out->pairs = r;
+    rows->is_on_entry = state_next(&rows->cursor);
     return r.err == ERR_OK;
+}
+
+/* Finds the first row that ends after a sequence number. Returns false if there is none. */
+static bool find_row(const struct state *state, const struct subscription *s, uint64_t after,
+                     struct row *out)
+{
+    struct rows rows;
+    rows_init(&rows, state, s, after);
+    const bool found = rows_next(&rows, out);
+    rows_close(&rows);
+    return found;
 }
 
 static void advance(struct subscription *s, const struct backlog_changes *changes)
@@ -206,6 +237,7 @@ bool backlog_append(struct state *state, struct subscription *s,
                     const struct backlog_changes *changes, uint64_t available_bytes)
 {
     struct buffer path = row_path(s, s->sequence + changes->count), row = {0};
+    buffer_reserve(&row, NUMBERS_BYTES + changes->pairs.size);
     write_array(&row, ROW_FIELDS);
     write_u64(&row, s->sequence + changes->count);
     write_u64(&row, changes->at.index);
@@ -258,6 +290,7 @@ uint64_t backlog_age_ms(const struct state *state, const struct subscription *s,
 
 struct batch {
     struct buffer items;
+    struct buffer change; /* scratch space */
     uint32_t count;
     uint64_t sequence; /* sequence number of the last change in the batch */
 };
@@ -278,17 +311,17 @@ static void add_gap(struct batch *b, const struct row *next)
  * affect the rest of the batch. */
 static void add_row(struct batch *b, struct row *row)
 {
-    struct buffer change = {0};
+    struct buffer *change = &b->change;
     b->sequence = sequence_before(row);
     for (uint32_t i = 0; i < row->count; i++) {
         struct bytes key = read_bin(&row->pairs, SIZE_MAX);
         struct bytes record = read_bin(&row->pairs, SIZE_MAX);
-        buffer_clear(&change);
-        write_map(&change, record.size > 0 ? 2 : 1);
-        write_u64_field(&change, "index", row->index);
+        buffer_clear(change);
+        write_map(change, record.size > 0 ? 2 : 1);
+        write_u64_field(change, "index", row->index);
         if (record.size > 0) {
-            write_text(&change, "after");
-            machine_kv_write_record(record, &change);
+            write_text(change, "after");
+            machine_kv_write_record(record, change);
         }
         b->sequence++;
         write_map(&b->items, 4);
@@ -297,10 +330,9 @@ static void add_row(struct batch *b, struct row *row)
         write_text(&b->items, "key");
         machine_kv_write_key(key, &b->items);
         write_text(&b->items, "change");
-        write_bin(&b->items, buffer_bytes(&change));
+        write_bin(&b->items, buffer_bytes(change));
     }
     b->count += row->count;
-    buffer_close(&change);
 }
 
 /* A row cannot be split, so an empty batch accepts a row of any size. */
@@ -314,9 +346,12 @@ void backlog_read(const struct state *state, const struct subscription *s, uint3
                   struct buffer *out)
 {
     struct batch b = {.sequence = s->acknowledged};
+    struct rows rows;
+    struct row row;
+    rows_init(&rows, state, s, s->acknowledged);
+    bool has_row = rows_next(&rows, &row);
     while (b.sequence < s->sequence && b.count < limit) {
-        struct row row;
-        if (!find_row(state, s, b.sequence, &row)) {
+        if (!has_row) {
             /* No remaining change has a row, so the gap extends to the end of the backlog. */
             const struct row end = {.sequence = s->sequence, .previous_index = s->index};
             add_gap(&b, &end);
@@ -324,6 +359,7 @@ void backlog_read(const struct state *state, const struct subscription *s, uint3
             add_gap(&b, &row);
         } else if (has_room(&b, &row, limit)) {
             add_row(&b, &row);
+            has_row = rows_next(&rows, &row);
         } else {
             break;
         }
@@ -335,4 +371,6 @@ void backlog_read(const struct state *state, const struct subscription *s, uint3
     write_array(out, b.count);
     write_raw(out, buffer_bytes(&b.items));
     buffer_close(&b.items);
+    buffer_close(&b.change);
+    rows_close(&rows);
 }
