@@ -16,8 +16,9 @@ local NONE = {}
 local conflicts = {}
 
 ---@class conflicts.Batch One call of a subscription's handler.
----@field versions table<integer, true> The versions of its changes.
----@field changes table<string, true> The same with their keys; see name_version().
+---@field items table[] Its items of the backlog.
+---@field versions table<integer, true>? The versions of its changes; see find_batch().
+---@field changes table<string, true>? The same with their keys; see name_version().
 ---@field is_serial boolean? True if its maps make one call at a time.
 ---@field first_conflicts table<string, conflicts.Batch> The call in which each version of a key has
 --- first caused a conflict. All calls for the batch share this table.
@@ -28,6 +29,23 @@ local batches = setmetatable({}, WEAK_KEYS) ---@type table<mk.Task, conflicts.Ba
 
 local function name_version(key, version)
   return ("%s "):format(version) .. (key or "")
+end
+
+-- Returns the batch that the current task handles, or nil. Most calls have no conflict, so the
+-- changes are indexed only on demand.
+local function find_batch()
+  local batch = core.lookup_inherited(batches)
+  if not batch or batch.versions then
+    return batch
+  end
+  local versions = {}
+  local changes = {}
+  for _, item in ipairs(batch.items) do
+    versions[item.index] = true
+    changes[name_version(item.key, item.index)] = true
+  end
+  batch.versions, batch.changes = versions, changes
+  return batch
 end
 
 local function get_list(value)
@@ -77,7 +95,7 @@ function conflicts.note(args, err)
   end
   required_versions[err] = {}
   add_versions(required_versions[err], args, err.key)
-  local batch = core.lookup_inherited(batches)
+  local batch = find_batch()
   for _, version in ipairs(required_versions[err]) do
     if batch and batch.versions[version] then
       local name = name_version(err.key, version)
@@ -95,13 +113,8 @@ end
 ---@param first_conflicts table Empty for the first call, and the same table when the call is repeated.
 ---@param is_serial boolean?
 function conflicts.begin_batch(items, first_conflicts, is_serial)
-  local batch =
-    { versions = {}, changes = {}, first_conflicts = first_conflicts, is_serial = is_serial }
-  for _, item in ipairs(items) do
-    batch.versions[item.index] = true
-    batch.changes[name_version(item.key, item.index)] = true
-  end
-  batches[core.current()] = batch
+  batches[core.current()] =
+    { items = items, first_conflicts = first_conflicts, is_serial = is_serial }
 end
 
 --- Returns true if the current task belongs to a call that is repeated after a lost update.
@@ -130,7 +143,7 @@ function conflicts.is_lost_update(err)
   if type(err) ~= "table" or err.code ~= "conflict" then
     return false
   end
-  local batch = core.lookup_inherited(batches)
+  local batch = find_batch()
   if not required_versions[err] then
     return batch ~= nil
   end
