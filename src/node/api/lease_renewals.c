@@ -32,7 +32,7 @@ struct renewals {
     uint32_t unfinished_count;
     uint32_t result_count; /* position of the first failure, or the number of items */
     uint64_t index;        /* highest log index of the successful commands, or 0 */
-    enum err err; /* error code of the first failure; ERR_OK if that renewal was combined */
+    enum err err; /* error code of the first failure; ERR_OK if the caller must repeat it */
     struct errmsg errmsg;
     bool may_combine;
     struct renewal items[];
@@ -70,20 +70,41 @@ static void finish_one(struct renewals *all)
     free(all);
 }
 
+/* Ends the result before an item, unless it already ends earlier. If reply is not NULL, it has the
+ * error of that item. */
+static void cut_result(const struct renewal *item, const struct node_reply *reply)
+{
+    struct renewals *all = item->all;
+    const uint32_t position = (uint32_t)(item - all->items);
+    if (position >= all->result_count) {
+        return;
+    }
+    all->result_count = position;
+    all->err = ERR_OK;
+    if (reply != NULL) {
+        all->err = err_format(&all->errmsg, reply->err, "%s",
+                              reply->message != NULL ? reply->message : err_message(reply->err));
+    }
+}
+
 static void on_renewed(void *ctx, const struct node_reply *reply)
 {
     struct renewal *item = ctx;
     struct renewals *all = item->all;
-    const uint32_t position = (uint32_t)(item - all->items);
     if (reply->err == ERR_OK) {
         item->ttl_ms = view_u64(reply->result, "ttl_ms");
         all->index = max_u64(all->index, view_u64(reply->result, "index"));
-    } else if (position < all->result_count) {
-        all->result_count = position;
-        all->err = err_format(&all->errmsg, reply->err, "%s",
-                              reply->message != NULL ? reply->message : err_message(reply->err));
+    } else {
+        cut_result(item, reply);
     }
     finish_one(all);
+}
+
+/* Returns true if a command has waited in vain for the cluster. Repeating it would keep the client
+ * from trying another node. */
+static bool is_unanswered(enum err e)
+{
+    return e == ERR_TIMEOUT || e == ERR_OUTCOME_UNKNOWN || e == ERR_NOT_LEADER;
 }
 
 /* A combined command does not tell which lease has caused an error, and reports an expired lease
@@ -93,7 +114,6 @@ static void on_combined(void *ctx, const struct node_reply *reply)
 {
     struct renewal *first = ctx;
     struct renewals *all = first->all;
-    const uint32_t position = (uint32_t)(first - all->items);
     struct reader ttls = reader_of(view_get(reply->result, "ttls_ms"));
     const bool has_renewed_all = reply->err == ERR_OK &&
                                  view_count(view_get(reply->result, "missing")) == 0 &&
@@ -103,9 +123,8 @@ static void on_combined(void *ctx, const struct node_reply *reply)
             first[i].ttl_ms = read_u64(&ttls);
         }
         all->index = max_u64(all->index, view_u64(reply->result, "index"));
-    } else if (position < all->result_count) {
-        all->result_count = position;
-        all->err = ERR_OK;
+    } else {
+        cut_result(first, is_unanswered(reply->err) ? reply : NULL);
     }
     finish_one(all);
 }

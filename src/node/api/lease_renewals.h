@@ -11,7 +11,8 @@
  * synchronous. Errors: INVALID (no IDs, or more than 1,024); the error of the first renewal.
  *
  * With may_combine, several leases share a command if the installed kv supports that. If such a
- * command fails, ttls_ms can be empty, and the caller repeats the remaining IDs without may_combine. */
+ * command fails without a timeout, ttls_ms can be empty, and the caller repeats the remaining IDs
+ * without may_combine. */
 void lease_renewals_propose(struct node *n, struct bytes params, const struct node_caller *caller);
 
 #endif
