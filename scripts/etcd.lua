@@ -13,6 +13,7 @@
 --   etcd.plan            execution of transactions
 --   etcd.lease           leases
 --   etcd.keepalive       renewal of leases
+--   etcd.renewal_groups  commands that the renewals of many clients share
 --   etcd.watch           watch streams
 --   etcd.watch_events    selection and encoding of their events
 --   etcd.revisions       empty revisions at which canceled watches can resume

@@ -3,6 +3,7 @@
 local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
+local renewal_groups = require "etcd.renewal_groups"
 
 local lease = {}
 
@@ -17,7 +18,7 @@ function lease.grant(request, req)
     messages.fail(codes.OUT_OF_RANGE, "etcdserver: too large lease TTL")
   end
   local result = messages.propose("lease_grant", {
-    ttl_ms = ttl * 1000,
+    ttl_ms = math.min(ttl * 1000 + renewal_groups.MARGIN_MS, TTL_MAX * 1000),
     id = request.ID ~= 0 and request.ID or nil,
     -- `moonkeeper run` revokes the group when its program exits.
     group = req.headers["moonkeeper-run"],
@@ -36,6 +37,12 @@ function lease.revoke(request)
   return { header = messages.header(result.index) }
 end
 
+-- Returns the seconds that are left of the TTL that the client was told.
+local function get_remaining_s(found)
+  local margin_ms = renewal_groups.has_margin(found.ttl_ms) and renewal_groups.MARGIN_MS or 0
+  return math.max(0, found.remaining_ms - margin_ms) // 1000
+end
+
 function lease.time_to_live(request)
   if (request.ID or 0) == 0 then
     return { header = messages.header(), TTL = TTL_NOT_FOUND }
@@ -45,7 +52,7 @@ function lease.time_to_live(request)
     header = messages.header(found.index),
     ID = request.ID,
     keys = found.keys,
-    TTL = found.id and found.remaining_ms // 1000 or TTL_NOT_FOUND,
+    TTL = found.id and get_remaining_s(found) or TTL_NOT_FOUND,
     grantedTTL = (found.ttl_ms or 0) // 1000,
   }
 end
