@@ -7,9 +7,11 @@ two leaders alternately, with one request in flight per connection. Values are 2
 binary is taken from PATH.
 
 The fan-out test measures the time from a put until each of the watchers of its key has the event. The
-lease test measures how many leases one keepalive stream can renew.
+lease test measures how many leases one keepalive stream can renew. The periodic test measures the CPU
+time for clients that each renew one lease per second, and fails if it exceeds etcd's.
 
-    ./do bench etcd_api [--protocol grpc|json] [--clients 32] [--seconds 3] [--turns 5] [--watchers 2000]"""
+    ./do bench etcd_api [--protocol grpc|json] [--clients 32] [--seconds 3] [--turns 5] [--watchers 2000]
+                        [--renewers 300] [--ttl 100]"""
 import argparse
 import contextlib
 import json
@@ -24,6 +26,7 @@ import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from compare import VALUE, ProductionCluster, Etcd  # noqa: E402
+from cluster import raise_file_limit  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import METHODS, TO_JSON, EtcdClient, convert, encode  # noqa: E402
 from grpc_client import DATA, prefixed  # noqa: E402
@@ -44,6 +47,7 @@ REQUESTS = {
     "range": ("Range", {"key": b"bench/", "range_end": b"bench0"}),
     "renew": ("LeaseKeepAlive", {"ID": LEASE_ID}),
 }
+PERIODIC_RATIO_MAX = 1  # of our CPU time to etcd's
 JSON_PATHS = {"LeaseKeepAlive": "/v3/lease/keepalive"}
 
 
@@ -216,6 +220,51 @@ def report_leases(targets, o):
     )
 
 
+def renew_for_one_second(streams, ttl):
+    """Spreads one renewal for each stream evenly over a second. Checks the previous responses."""
+    start = time.monotonic()
+    for i, (stream, lease) in enumerate(streams):
+        time.sleep(max(0, start + i / len(streams) - time.monotonic()))
+        assert stream.receive().get("TTL") == ttl, "a lease has expired"
+        stream.send(ID=lease)
+    time.sleep(max(0, start + 1 - time.monotonic()))
+
+
+def measure_periodic(target, o):
+    """Returns the CPU microseconds per renewal. Each client has a connection, a stream and a lease."""
+    with contextlib.ExitStack() as stack:
+        clients = [
+            stack.enter_context(contextlib.closing(EtcdClient(target.port)))
+            for _ in range(o.renewers)
+        ]
+        grants = [client.open("LeaseGrant").send(end=True, TTL=o.ttl) for client in clients]
+        leases = [grant.receive()["ID"] for grant in grants]
+        streams = [
+            (client.open("LeaseKeepAlive").send(ID=lease), lease)
+            for client, lease in zip(clients, leases)
+        ]
+        renew_for_one_second(streams, o.ttl)
+        before = cpu_seconds(target.pids)
+        for _ in range(o.seconds):
+            renew_for_one_second(streams, o.ttl)
+        return (cpu_seconds(target.pids) - before) / o.seconds / o.renewers * 1e6
+
+
+def report_periodic(targets, o):
+    """Returns whether the target is met."""
+    raise_file_limit()
+    turns = [[measure_periodic(target, o) for target in targets] for _ in range(o.turns)]
+    cpu, our_cpu = map(statistics.median, zip(*turns))
+    ratios = sorted(ours / theirs for theirs, ours in turns)
+    ratio = statistics.median(ratios)
+    print(
+        f"µs per periodic renewal of {o.renewers} clients: etcd {cpu:.0f}, ours {our_cpu:.0f}, "
+        f"ratio {ratio:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f}; target {PERIODIC_RATIO_MAX})",
+        flush=True,
+    )
+    return ratio <= PERIODIC_RATIO_MAX
+
+
 @contextlib.contextmanager
 def start_targets(o):
     """Yields etcd's name and version, and the targets: etcd's first. Sets o.body to a path for requests."""
@@ -235,11 +284,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("binary")
     parser.add_argument("--protocol", choices=["grpc", "json"], default="grpc")
-    parser.add_argument("--only", choices=[*REQUESTS, "fan-out", "leases"])
+    parser.add_argument("--only", choices=[*REQUESTS, "fan-out", "leases", "periodic"])
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--watchers", type=int, default=2000, help="a multiple of 20")
+    parser.add_argument("--renewers", type=int, default=300, help="clients of the periodic test")
+    parser.add_argument("--ttl", type=int, default=100, help="seconds; the TTL of their leases")
     o = parser.parse_args()
     with start_targets(o) as (peer, targets):
         print(f"{peer}, {o.protocol}, {o.clients} clients")
@@ -252,7 +303,10 @@ def main():
             report_fan_out(targets, o)
         if o.only in (None, "leases") and o.protocol == "grpc":
             report_leases(targets, o)
+        if o.only in (None, "periodic") and o.protocol == "grpc":
+            return 0 if report_periodic(targets, o) else "periodic renewals exceed their target"
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
