@@ -68,6 +68,21 @@ static inline enum err skip_head(struct reader *r, struct head *h)
     return ERR_OK;
 }
 
+uint64_t read_skip_many(struct reader *r, uint64_t count)
+{
+    uint64_t values = 0;
+    while (count > 0) {
+        const uint64_t scalars = skip_scalars(r, count);
+        values += scalars;
+        count -= scalars;
+        if (count > 0) {
+            values += read_extent(r).values;
+            count--;
+        }
+    }
+    return values;
+}
+
 struct extent read_extent(struct reader *r)
 {
     /* Count the remaining values per level to avoid recursion on untrusted input. */

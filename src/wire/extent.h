@@ -15,5 +15,7 @@ struct extent {
 
 /* Consumes one value. Errors, stored in r: TRUNCATED, INVALID (reserved code or too deep). */
 struct extent read_extent(struct reader *r);
+/* Like `count` calls of read_skip(), but faster. Returns the sum of their results. */
+uint64_t read_skip_many(struct reader *r, uint64_t count);
 
 #endif
