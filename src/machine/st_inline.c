@@ -1,5 +1,6 @@
 #include "machine/st_inline.h"
 
+#include "wire/extent.h"
 #include "wire/writer.h"
 
 bool st_inline_is_array(struct bytes value)
@@ -46,6 +47,12 @@ bool st_inline_get(struct bytes table, const struct value_key *key, struct bytes
 {
     struct st_elements e = st_elements_of(table);
     struct value_key found;
+    /* The elements that precede the key in an array need not be visited one by one. */
+    if (e.array && key->kind == VALUE_KEY_INTEGER && key->integer > 1 && key->integer <= e.left) {
+        e.index = key->integer - 1;
+        e.left -= (uint32_t)e.index;
+        read_skip_many(&e.reader, (uint64_t)e.index);
+    }
     while (st_elements_next(&e, &found, value)) {
         int order = value_key_compare(&found, key);
         if (order >= 0) {

@@ -72,8 +72,8 @@ static bool charge_inline_scan(struct st_tree *t, struct bytes table)
     struct st_elements e = st_elements_of(table);
     uint64_t values = 0;
     const uint64_t keys_and_values = (uint64_t)e.left * (e.array ? 1 : 2);
-    for (uint64_t left = keys_and_values; left > 0; left--) {
-        values += left > 1 ? read_skip(&e.reader) : 1;
+    if (keys_and_values > 0) {
+        values = read_skip_many(&e.reader, keys_and_values - 1) + 1;
     }
     return meter_spend(t->meter, values);
 }
@@ -201,7 +201,7 @@ static struct st_node find_inline(struct st_tree *t, struct bytes table, struct 
 static bool find_entry(struct st_tree *t, struct bytes path, size_t *entry_key_bytes,
                        struct bytes *value)
 {
-    if (state_get(t->state, path, value)) {
+    if (state_get_for_update(t->state, path, value)) {
         *entry_key_bytes = path.size;
         return true;
     }
@@ -252,8 +252,9 @@ struct st_node st_tree_get(struct st_tree *t, struct st_table_ref *table,
     struct bytes value;
     if (node.kind == ST_EXPANDED) {
         set_child_path(t, table->path, key);
-        return state_get(t->state, current_path(t), &value) ? decode_node(value)
-                                                            : (struct st_node){.kind = ST_ABSENT};
+        /* Commands usually go on to read the fields of an element, or to change it. */
+        const bool exists = state_get_for_update(t->state, current_path(t), &value);
+        return exists ? decode_node(value) : (struct st_node){.kind = ST_ABSENT};
     }
     if (node.kind != ST_INLINE) {
         return (struct st_node){.kind = ST_NO_TABLE};
@@ -325,7 +326,7 @@ static enum err put(struct st_tree *t, struct bytes value)
 static enum err delete_subtree(struct st_tree *t)
 {
     struct bytes old;
-    if (!state_get(t->state, current_path(t), &old)) {
+    if (!state_get_for_update(t->state, current_path(t), &old)) {
         return ERR_OK;
     }
     /* Indexes refer to large tables by address, and this entry may be or contain one. */

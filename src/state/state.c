@@ -131,16 +131,25 @@ static void finish_write(struct state *s, struct bytes key, struct record *old,
     }
 }
 
+/* Returns true if s->found is the path to this key. */
+static bool is_found(const struct state *s, struct bytes key)
+{
+    const bool is_valid = s->found_writes == s->writes && s->found.depth > 0;
+    return is_valid && bytes_equal(record_key(tree_at(&s->found)), key);
+}
+
 bool state_get_for_update(struct state *s, struct bytes key, struct bytes *value_out)
 {
     /* Only state_get() records the key in the read set. */
     if (s->read_set != NULL) {
         return state_get(s, key, value_out);
     }
-    s->found_writes = s->writes;
-    if (!tree_find(&s->current, key, &s->found)) {
-        s->found.depth = 0;
-        return false;
+    if (!is_found(s, key)) {
+        s->found_writes = s->writes;
+        if (!tree_find(&s->current, key, &s->found)) {
+            s->found.depth = 0;
+            return false;
+        }
     }
     return get_value(tree_at(&s->found), value_out);
 }
@@ -148,8 +157,7 @@ bool state_get_for_update(struct state *s, struct bytes key, struct bytes *value
 /* Like tree_find(), but reuses the result of state_get_for_update(). */
 static bool find_for_write(const struct state *s, struct bytes key, struct tree_path *path_out)
 {
-    bool is_valid = s->found.depth > 0 && s->found_writes == s->writes;
-    if (is_valid && bytes_equal(record_key(tree_at(&s->found)), key)) {
+    if (is_found(s, key)) {
         *path_out = s->found;
         return true;
     }
@@ -179,7 +187,7 @@ bool state_delete(struct state *s, struct bytes key)
 {
     ASSERT(!s->restoring);
     struct tree_path path;
-    if (!tree_find(&s->current, key, &path)) {
+    if (!find_for_write(s, key, &path)) {
         return false;
     }
     finish_write(s, key, tree_remove(&s->current, &s->lifetime, &path), NULL);

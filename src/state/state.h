@@ -35,7 +35,8 @@ void state_free(struct state *s);
 
 /* Returns false if the key does not exist. *value_out is valid until the next write. */
 bool state_get(const struct state *s, struct bytes key, struct bytes *value_out);
-/* Like state_get(), but spares a following state_set() of the same key its search. */
+/* Like state_get(), but remembers the place of an existing key. Until the next write, a further call
+ * for that key needs no search, and neither does state_set() or state_delete(). */
 bool state_get_for_update(struct state *s, struct bytes key, struct bytes *value_out);
 /* Inserts or replaces a value. Errors: ERR_TOO_LARGE (the state is unchanged). */
 enum err state_set(struct state *s, struct bytes key, struct bytes value);
