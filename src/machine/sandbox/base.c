@@ -440,9 +440,12 @@ struct words {
 /* Finds the next word of a space-separated list and advances past it. Returns false at the end. */
 static bool next_word(const char **list, struct bytes *out)
 {
-    const char *start = *list + strspn(*list, " ");
-    *out = bytes_of(start, strcspn(start, " "));
-    *list = start + out->size;
+    const char *start = *list;
+    while (*start == ' ') {
+        start++;
+    }
+    *list = strchrnul(start, ' ');
+    *out = bytes_of(start, (size_t)(*list - start));
     return out->size > 0;
 }
 

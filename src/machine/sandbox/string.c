@@ -3,6 +3,7 @@
 #include <lualib.h>
 #include <string.h>
 
+#include "base/hex.h"
 #include "lua/string_pattern.h"
 #include "lua/value.h"
 #include "machine/run.h"
@@ -113,6 +114,29 @@ static void check_conversions(lua_State *L)
     }
 }
 
+/* Handles the formats "%016x" and "%016x%016x", which make keys that sort by integers, without the
+ * cost of printf(). Returns false for any other call. [-0, +0|1, m] */
+static bool format_sortable(lua_State *L)
+{
+    enum { NUMBERS_MAX = 2 };
+    static const char *const formats[NUMBERS_MAX] = {"%016x", "%016x%016x"};
+    const int count = lua_gettop(L) - 1;
+    size_t size;
+    const char *format = lua_tolstring(L, 1, &size);
+    if (count < 1 || count > NUMBERS_MAX || !bytes_is(bytes_of(format, size), formats[count - 1])) {
+        return false;
+    }
+    char text[NUMBERS_MAX][HEX_U64_DIGITS];
+    for (int i = 0; i < count; i++) {
+        if (!lua_isinteger(L, 2 + i)) {
+            return false;
+        }
+        hex_format_u64((uint64_t)lua_tointeger(L, 2 + i), text[i]);
+    }
+    lua_pushlstring(L, (const char *)text, (size_t)count * HEX_U64_DIGITS);
+    return true;
+}
+
 /* string.format(format, ...): rejects arguments that would print an address. */
 static int string_format(lua_State *L)
 {
@@ -126,6 +150,9 @@ static int string_format(lua_State *L)
         }
     }
     charge_arguments(L);
+    if (format_sortable(L)) {
+        return 1;
+    }
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
