@@ -36,6 +36,12 @@ def set_with_lease(key, number, value):
     return [("set", {"key": key, "value": value, "lease": 1 + number % LEASES})]
 
 
+def set_with_other_lease(key, number, value):
+    lease = 1 + number % LEASES
+    other = 1 + lease % LEASES
+    return [("set", {"key": key, "value": value, "lease": each}) for each in (lease, other)]
+
+
 def set_with_ttl(key, _, value):
     return [("set", {"key": key, "value": value, "ttl_ms": HOUR_MS})]
 
@@ -73,6 +79,7 @@ class Case:
 
 CASES = {
     "lease": Case("set with a lease", set_with_lease),
+    "other-lease": Case("set that changes the lease", set_with_other_lease),
     "ttl": Case("set with a TTL", set_with_ttl),
     "compare": Case("txn with a comparison", txn_with_comparison, txn_plain),
     "subscribed": Case("set, subscribed", set_plain, set_plain, subscribe("k/"), 1, target=3.5),

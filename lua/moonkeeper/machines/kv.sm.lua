@@ -30,6 +30,7 @@
 -- This file is the reference implementation. src/machine/kv.c provides a fast path that applies
 -- only to known source texts. After a release, any edit, even to a comment, requires a new
 -- state machine version, a new cluster version, and the old hash in machine_kv_is_builtin().
+-- The instructions of set, add, create and delete are not metered, so their loops must be bounded.
 
 local error = error
 local type = type
@@ -68,8 +69,7 @@ local SPARE_IDS_COUNT = 1 << 44
 local VERSION <const>, CREATED <const>, CHANGES <const>, LIFETIME <const>, VALUE <const> =
   1, 2, 3, 4, 5
 local TTL <const>, DEADLINE <const> = 1, 2 -- positions in the lifetime of a key with a TTL
-local FIELDS =
-  { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LIFETIME }
+local FIELD_NAMES = { "version", "created", "changes", "lease", "value" } -- in comparisons
 
 local function reject(message)
   error({ code = "rejected", message = message })
@@ -165,10 +165,12 @@ end
 local function add_deadline(st, key, ttl_ms, meta)
   check_ttl(ttl_ms)
   local deadline = meta.cluster_time_ms + ttl_ms
-  if not st.expiring then
+  local expiring = st.expiring
+  if not expiring then
     st.expiring = {}
+    expiring = st.expiring
   end
-  st.expiring[expiring_key(deadline, key)] = true
+  expiring[expiring_key(deadline, key)] = true
   return { ttl_ms, deadline }
 end
 
@@ -379,22 +381,20 @@ local function check_owner(st, lease, meta)
   end
 end
 
--- Attaches a key to an existing lease.
+-- Attaches a key that has no lease to an existing one.
 local function attach_key(st, id, key, meta)
   check_lease_id(id)
   local lease = st.leases[id]
   if not lease then
     error({ code = "not_found", message = "lease not found or expired", lease = id })
   end
-  local row = attached_key(id, key)
-  if st.attached[row] == nil then
-    check_owner(st, lease, meta)
-    if lease.keys >= LEASE_KEYS_MAX then
-      reject(format("cannot attach more than %d keys to a lease", LEASE_KEYS_MAX))
-    end
-    st.attached[row] = lease.owner == meta.user
-    lease.keys = lease.keys + 1
+  check_owner(st, lease, meta)
+  local count = lease.keys
+  if count >= LEASE_KEYS_MAX then
+    reject(format("cannot attach more than %d keys to a lease", LEASE_KEYS_MAX))
   end
+  lease.keys = count + 1
+  st.attached[attached_key(id, key)] = meta.user ~= nil -- A user can attach only to its own lease.
   return id
 end
 
@@ -404,8 +404,8 @@ local function detach_key(st, lifetime, key)
     st.expiring[expiring_key(lifetime[DEADLINE], key)] = nil
   else
     local lease = st.leases[lifetime]
-    st.attached[attached_key(lifetime, key)] = nil
     lease.keys = lease.keys - 1
+    st.attached[attached_key(lifetime, key)] = nil
   end
 end
 
@@ -845,12 +845,16 @@ local function change_lifetime(st, key, old, args, meta)
     return mk.copy(old[LIFETIME])
   end
   local lifetime = old and old[LIFETIME]
-  if lifetime and lifetime ~= lease then
+  if lifetime and lifetime == lease then -- That lease exists, because its end would delete the key.
+    check_lease_id(lease)
+    return lease
+  elseif lifetime then
     detach_key(st, lifetime, key)
-    drop_empty_index(st)
   end
   if ttl_ms ~= nil then
     return add_deadline(st, key, ttl_ms, meta)
+  elseif type(lifetime) == "table" then
+    drop_empty_index(st)
   end
   return lease ~= nil and attach_key(st, lease, key, meta)
 end
@@ -866,12 +870,10 @@ local function put_key(st, key, old, args, meta, changed)
     check_fence(st, args.fence, meta)
   end
   mark_changed(changed, key)
+  local created = old and old[CREATED] or index
+  local changes = old and old[CHANGES] or 0
   local lifetime = change_lifetime(st, key, old, args, meta)
-  if old then
-    st.keys[key] = { index, old[CREATED], old[CHANGES] + 1, lifetime, value }
-  else
-    st.keys[key] = { index, index, 1, lifetime, value }
-  end
+  st.keys[key] = { index, created, changes + 1, lifetime, value }
 end
 
 -- Validates the argument keep_value or keep_lease, and returns it. `name` is "value" or "lease".
@@ -1246,14 +1248,15 @@ local function parse_comparison(comparison)
     reject("comparison op must be =, !=, < or >")
   end
   local field, expected
-  for name, position in pairs(FIELDS) do
-    if comparison[name] ~= nil then
-      if field or (position ~= VALUE and math_type(to_integer(comparison[name])) ~= "integer") then
+  for position = VERSION, VALUE do
+    local operand = comparison[FIELD_NAMES[position]]
+    if operand ~= nil then
+      if field or (position ~= VALUE and math_type(to_integer(operand)) ~= "integer") then
         reject(
           "a comparison takes exactly one of value or an integer version, created, changes or lease"
         )
       end
-      field, expected = position, comparison[name]
+      field, expected = position, operand
     end
   end
   if not field then
@@ -1365,12 +1368,13 @@ local function plan_txn(st, args, limits)
   if failed then
     ops = check_list(args.otherwise, "otherwise")
   end
-  limits.left = limits.left - #ops
+  local count = #ops
+  limits.left = limits.left - count
   if limits.left < 0 then
     reject(format("a transaction can have at most %d operations", TXN_MAX))
   end
   local plan = {}
-  for i = 1, #ops do
+  for i = 1, count do
     local op = ops[i]
     local name = type(op) == "table" and op.op
     if type(name) ~= "string" or not (limits.allowed.run[name] or name == "txn") then
