@@ -107,7 +107,7 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
      * metered from now on (cost.h). Only new objects cost units, so old_size is a type here. */
     const bool is_long_string =
         units > 0 && old_size == LUA_TSTRING && new_size >= MACHINE_COST_STRING_BYTES;
-    if (is_long_string && !m->run.has_long_string) {
+    if (is_long_string && !m->run.has_long_string && !m->run.is_bounded) {
         m->run.has_long_string = true;
         machine_cost_begin(m->L, true);
     }
@@ -262,12 +262,17 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     m->run.is_rejecting = false;
     m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
+    m->run.is_bounded = call->is_bounded;
     m->run.has_long_string = false;
     m->run.coverage = call->coverage;
     m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT +
                          MACHINE_COST_MESSAGE_BYTES / BYTES_PER_UNIT;
     m->failed_alloc = (struct machine_alloc_request){0};
-    machine_cost_begin(L, call->precise_metering);
+    if (call->is_bounded) {
+        machine_cost_begin_unmetered(L);
+    } else {
+        machine_cost_begin(L, call->precise_metering);
+    }
     lua_pushcfunction(L, call_body);
     lua_pushlightuserdata(L, &frame);
     int status = lua_pcall(L, 1, 0, 0);

@@ -71,8 +71,11 @@ struct machines {
 struct machine_call {
     enum err (*body)(lua_State *L, void *ctx);
     void *ctx;
-    uint64_t instructions_max;      /* 0 for the command limit */
-    bool precise_metering;          /* meter every instruction; see cost.h */
+    uint64_t instructions_max; /* 0 for the command limit */
+    bool precise_metering;     /* meter every instruction; see cost.h */
+    /* The function runs a bounded number of instructions, so only its other costs are metered. Any
+     * hook slows down each instruction, even between its calls. */
+    bool is_bounded;
     bool tracks_tables;             /* see machine_tracks_tables() */
     size_t source_bytes;            /* source size of the called state machine */
     struct coverage_file *coverage; /* coverage of the called state machine, or NULL */

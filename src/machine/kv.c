@@ -35,6 +35,7 @@ enum {
     /* With earlier versions, all writes under a subscription run in Lua. Only Lua has an instruction
      * limit, so the nodes of different releases must choose the same path. */
     SUBSCRIBED_VERSION = 6,
+    BOUNDED_VERSION = 6, /* Earlier versions pay for the instructions of all commands. */
 };
 #define TTL_MAX_MS INT64_C(9000000000000) /* as in kv.sm.lua */
 
@@ -536,6 +537,11 @@ static operation_fn lookup_operation(struct bytes name)
         }
     }
     return NULL;
+}
+
+bool machine_kv_is_bounded(struct bytes command, uint64_t version)
+{
+    return version >= BOUNDED_VERSION && lookup_operation(command) != NULL;
 }
 
 /* Runs a transaction whose arguments are ops and optionally reserve, in this order. */

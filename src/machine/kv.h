@@ -39,6 +39,10 @@ void machine_kv_close(struct machine_kv *kv);
  * released source, and the fast path must remain equivalent to each of them. */
 bool machine_kv_is_builtin(struct bytes source);
 
+/* Returns true if a command of this version of the built-in kv runs a bounded number of Lua
+ * instructions, because it writes only one key. The result affects the command's cost. */
+bool machine_kv_is_bounded(struct bytes command, uint64_t version);
+
 /* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
 /* Appends a string component to a path. After machine_kv_prefix(), this yields the state key of the

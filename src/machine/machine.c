@@ -38,6 +38,7 @@ struct invocation {
     struct bytes name;
     struct reader arguments;
     uint64_t instructions_max; /* 0: the replicated limit plus an allowance for the arguments */
+    bool is_bounded;           /* see struct machine_call */
     struct buffer *result;
     struct errmsg *errmsg;
     /* Set only for commands. */
@@ -139,6 +140,7 @@ static enum err run_function(struct invocation *in)
     struct machine_call call = {.body = invoke,
                                 .ctx = in,
                                 .instructions_max = instructions_max,
+                                .is_bounded = in->is_bounded,
                                 .result = in->result,
                                 .errmsg = in->errmsg};
     enum err e = machine_run(in->m, in->machine, &call);
@@ -322,6 +324,8 @@ static enum err run_command(struct invocation *in, const struct machine_command 
         in->instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX +
                                command->payload.size / UNTRUSTED_TXN_BYTES_PER_INSTRUCTION;
     }
+    in->is_bounded =
+        in->machine->is_builtin_kv && machine_kv_is_bounded(in->name, in->machine->info.version);
     in->functions_ref = in->machine->apply_ref;
     set_command_meta(m, command, in->before_bytes);
     machine_begin_changes(m, in->machine);

@@ -44,6 +44,7 @@ struct machine_run {
     uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
     uint64_t error_units;
+    bool is_bounded;                /* see struct machine_call */
     bool has_long_string;           /* a long string was allocated; see cost.h */
     struct coverage_file *coverage; /* receives the line events, or NULL */
     struct machine_position at;

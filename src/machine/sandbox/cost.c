@@ -237,6 +237,12 @@ void machine_cost_begin(lua_State *L, bool precise)
     }
 }
 
+void machine_cost_begin_unmetered(lua_State *L)
+{
+    lua_sethook(L, on_line_or_count, machine_current_run(L)->coverage != NULL ? LUA_MASKLINE : 0,
+                0);
+}
+
 /* ---- Lua compatibility check ----------------------------------------------------------------- */
 
 /* Observations from running `local a, b = 40, 2; return a == b`. */

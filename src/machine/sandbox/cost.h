@@ -46,6 +46,8 @@ void machine_cost_check_stack(lua_State *L);
 /* Installs the metering hook, which examines every instruction if precise is true. Safe to call
  * from the allocator. */
 void machine_cost_begin(lua_State *L, bool precise);
+/* Replaces machine_cost_begin() for a call whose instructions are not metered. */
+void machine_cost_begin_unmetered(lua_State *L);
 
 /* Returns true if the hook decodes instructions correctly with the linked Lua. [-0, +0, m] */
 bool machine_cost_is_supported(lua_State *L);
