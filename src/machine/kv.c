@@ -81,6 +81,7 @@ struct arguments {
     unsigned given; /* enum field */
     struct bytes key, prefix, op;
     struct bytes value; /* raw MessagePack */
+    struct bytes text;  /* contents of the value if it is a string; otherwise, data is NULL */
     uint64_t if_version;
     int64_t amount, ttl_ms;
     bool reserve;
@@ -106,6 +107,21 @@ static unsigned lookup_field(struct bytes name)
         }
     }
     return 0;
+}
+
+/* Most values are strings, which need neither a scan for their end nor a general copy. */
+static void read_value(struct reader *r, struct arguments *a)
+{
+    const uint8_t *start = r->at;
+    const enum wire_type type = reader_peek(r);
+    if (type == WIRE_STR) {
+        a->text = read_str(r, SIZE_MAX);
+    } else if (type == WIRE_BIN) {
+        a->text = read_bin(r, SIZE_MAX);
+    } else {
+        read_skip(r);
+    }
+    a->value = bytes_of(start, (size_t)(r->at - start));
 }
 
 /* Parses the argument map. Returns false if the fast path does not support it. */
@@ -137,7 +153,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->if_version = reader_peek(r) == WIRE_UINT ? read_u64(r) : UINT64_MAX;
             break;
         case FIELD_VALUE:
-            a->value = read_raw(r);
+            read_value(r, a);
             break;
         case FIELD_AMOUNT:
             a->amount = read_i64(r);
@@ -272,19 +288,27 @@ static bool find_record(const struct kv_context *ctx, struct bytes path, struct 
 /* Returns true if the value is so small that the fast path may process it without metering. */
 static bool is_cheap(struct bytes value)
 {
+    if (value.size <= TABLE_BYTES_MAX) {
+        return true;
+    }
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
-    bool is_text = type == WIRE_STR || type == WIRE_BIN;
-    return value.size <= (is_text ? TEXT_BYTES_MAX : TABLE_BYTES_MAX);
+    return (type == WIRE_STR || type == WIRE_BIN) && value.size <= TEXT_BYTES_MAX;
 }
 
 /* Appends the value in canonical form. Returns false if it must be handled by Lua. */
-static bool write_value(struct bytes value, struct buffer *out)
+static bool write_value(const struct arguments *a, struct buffer *out)
 {
-    struct reader r = reader_of(value);
+    if (!is_cheap(a->value)) {
+        return false;
+    }
+    if (a->text.data != NULL) {
+        machine_kv_write_key(a->text, out); /* All strings have the same encoding. */
+        return true;
+    }
+    struct reader r = reader_of(a->value);
     uint32_t depth;
-    return reader_peek(&r) != WIRE_NIL && is_cheap(value) &&
-           value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
+    return reader_peek(&r) != WIRE_NIL && value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
 }
 
 /* Returns false if the transaction has already modified the key. A hash collision only leaves the
@@ -348,10 +372,10 @@ static bool store_record(struct kv_context *ctx, struct bytes path, const struct
 /* Replaces old, which must not be temporary. Returns false if Lua must handle the value, or if the
  * write might exceed the quota. */
 static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
-                struct bytes value)
+                const struct arguments *a)
 {
     struct buffer *record = begin_record(ctx, old);
-    return write_value(value, record) && store_record(ctx, path, record);
+    return write_value(a, record) && store_record(ctx, path, record);
 }
 
 /* Returns true if the if_version condition is absent or satisfied. */
@@ -393,8 +417,7 @@ static bool set(struct kv_context *ctx, const struct arguments *a)
     struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
-        !version_matches(a, &old) || !mark_changed(ctx, a->key) ||
-        !put(ctx, path, &old, a->value)) {
+        !version_matches(a, &old) || !mark_changed(ctx, a->key) || !put(ctx, path, &old, a)) {
         return false;
     }
     write_map(ctx->result, 2);
@@ -458,7 +481,7 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     struct bytes path = record_path(ctx, key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || old.version != 0 || !mark_changed(ctx, key) ||
-        !put(ctx, path, &old, a->value)) {
+        !put(ctx, path, &old, a)) {
         return false;
     }
     write_map(ctx->result, 3);

@@ -3,7 +3,8 @@
 #include <string.h>
 
 enum { TAG_INTEGER = 0x02, TAG_FLOAT = 0x03, TAG_STRING = 0x04 };
-enum { NUMBER_BYTES = 1 + 8 }; /* including the tag */
+enum { NUMBER_BYTES = 1 + 8 };       /* including the tag */
+enum { STRING_FRAME_BYTES = 1 + 2 }; /* the tag and the terminator */
 /* Escape codes that follow a zero byte in a string. */
 enum { END_OF_STRING = 0x01, ESCAPED_ZERO = 0xff };
 
@@ -28,28 +29,27 @@ static uint64_t number_at(const uint8_t *at)
     return sortable;
 }
 
-static void add_escaped(struct buffer *path, struct bytes text)
+/* Returns the end of the copy. */
+static uint8_t *copy_escaped(uint8_t *to, struct bytes text)
 {
-    uint8_t *to = buffer_reserve(path, 2 * text.size);
     for (size_t i = 0; i < text.size; i++) {
         *to++ = text.data[i];
         if (text.data[i] == 0) {
             *to++ = ESCAPED_ZERO;
         }
     }
-    path->size = (size_t)(to - path->data);
+    return to;
 }
 
 static void add_string(struct buffer *path, struct bytes text)
 {
-    buffer_add_u8(path, TAG_STRING);
-    if (text.size == 0 || memchr(text.data, 0, text.size) == NULL) {
-        buffer_add_bytes(path, text);
-    } else {
-        add_escaped(path, text);
-    }
-    buffer_add_u8(path, 0);
-    buffer_add_u8(path, END_OF_STRING);
+    const bool is_plain = text.size > 0 && memchr(text.data, 0, text.size) == NULL;
+    uint8_t *to = buffer_reserve(path, STRING_FRAME_BYTES + (is_plain ? text.size : 2 * text.size));
+    *to++ = TAG_STRING;
+    to = is_plain ? mempcpy(to, text.data, text.size) : copy_escaped(to, text);
+    *to++ = 0;
+    *to++ = END_OF_STRING;
+    path->size = (size_t)(to - path->data);
 }
 
 void st_path_add(struct buffer *path, const struct value_key *key)
