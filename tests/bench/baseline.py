@@ -3,7 +3,7 @@
 
     ./do bench baseline OTHER_BINARY [ROUNDS]       write performance, in alternating runs
     ./do bench baseline --instructions [COMMIT...]  instruction counts, which other load hardly affects
-    ./do bench baseline --check [COMMIT]            fails if a write costs 3% more than in the last release
+    ./do bench baseline --check [COMMIT]            fails if a write costs 1% more than in the last release
     ./do bench baseline --scripts OTHER_BINARY      instructions per write, hook call and task of a script
     ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
     ./do bench baseline --manual OTHER_BINARY       CPU time of the first scenarios of the manual
@@ -144,7 +144,7 @@ def compare_schedule(current, baseline, rounds=7):
 
 # ---- instruction counts ----------------------------------------------------------------------------
 
-RISE_MAX = 0.03
+RISE_MAX = 0.01
 KEYS = 10000
 BURST = 200  # writes
 WARM_UP_WRITES = 60000  # enough to fill the log cache and the key history
