@@ -25,13 +25,8 @@ enum {
     TABLE_BYTES_MAX = 4096,
     TABLE_DEPTH_MAX = 8,
     RESULTS_BYTES_MAX = 1 << 20, /* per transaction */
-    /* These must equal the constants of the same names in kv.sm.lua. */
-    LIST_DEFAULT = 100,
-    LIST_MAX = 1000,
-    LIST_BYTES_MAX = 1 << 20,
-    COUNT_MAX = 10000,
-    TTL_MIN_MS = 100,
-    ADD_VERSION = 6, /* first version of kv.sm.lua with "add" */
+    TTL_MIN_MS = 100,            /* as in kv.sm.lua */
+    ADD_VERSION = 6,             /* first version of kv.sm.lua with "add" */
     /* With earlier versions, all writes under a subscription run in Lua. Only Lua has an instruction
      * limit, so the nodes of different releases must choose the same path. */
     SUBSCRIBED_VERSION = 6,
@@ -220,15 +215,14 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
     return key.string;
 }
 
-/* Returns the state key of a kv record, which is valid until the next call. */
-static struct bytes record_path(struct kv_context *ctx, struct bytes key)
+struct bytes machine_kv_record_path(struct machine_kv *kv, struct bytes key)
 {
-    struct buffer *path = &ctx->kv->path;
-    if (ctx->kv->prefix_bytes == 0) {
+    struct buffer *path = &kv->path;
+    if (kv->prefix_bytes == 0) {
         machine_kv_prefix(path);
-        ctx->kv->prefix_bytes = path->size;
+        kv->prefix_bytes = path->size;
     }
-    path->size = ctx->kv->prefix_bytes;
+    path->size = kv->prefix_bytes;
     machine_kv_add_key(key, path);
     return buffer_bytes(path);
 }
@@ -405,6 +399,22 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
     write_u64_field(out, "version", r.version);
 }
 
+void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
+                           struct buffer *out)
+{
+    write_map(out, 4u + machine_kv_is_temporary(r) + !keys_only);
+    write_u64_field(out, "changes", r->changes);
+    write_u64_field(out, "created", r->created);
+    write_text(out, "key");
+    machine_kv_write_key(key, out);
+    write_lifetime(r, out);
+    if (!keys_only) {
+        write_text(out, "value");
+        write_raw(out, r->value);
+    }
+    write_u64_field(out, "version", r->version);
+}
+
 /* ---- commands (replies are maps with sorted keys) -------------------------------------------- */
 
 /* An operation returns false if it must run in Lua. */
@@ -414,7 +424,7 @@ static bool set(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
         !version_matches(a, &old) || !mark_changed(ctx, a->key) || !put(ctx, path, &old, a)) {
@@ -449,7 +459,7 @@ static bool add(struct kv_context *ctx, const struct arguments *a)
         !has_only(a, FIELD_KEY | FIELD_AMOUNT, FIELD_TTL | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     int64_t sum;
     if (!find_record(ctx, path, &old) || !keeps_lifetime(a, &old) ||
@@ -478,7 +488,7 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     memcpy(text, a->prefix.data, a->prefix.size);
     hex_format_u64(ctx->call->index, text + a->prefix.size);
     struct bytes key = bytes_of(text, a->prefix.size + SUFFIX_BYTES);
-    struct bytes path = record_path(ctx, key);
+    struct bytes path = machine_kv_record_path(ctx->kv, key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || old.version != 0 || !mark_changed(ctx, key) ||
         !put(ctx, path, &old, a)) {
@@ -497,7 +507,7 @@ static bool delete_key(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_KEY, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
         !version_matches(a, &old)) {
@@ -517,7 +527,8 @@ static bool delete_key(struct kv_context *ctx, const struct arguments *a)
 static bool get(struct kv_context *ctx, const struct arguments *a)
 {
     struct kv_record found;
-    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(ctx, record_path(ctx, a->key), &found)) {
+    if (!has_only(a, FIELD_KEY, FIELD_OP) ||
+        !find_record(ctx, machine_kv_record_path(ctx->kv, a->key), &found)) {
         return false;
     }
     /* A transaction must fail wherever Lua would exhaust its budget, so Lua reads large values. */
@@ -640,200 +651,16 @@ bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
     return done;
 }
 
-/* ---- ranges --------------------------------------------------------------------------------- */
-
-/* Arguments of a list query. Omitted arguments are NULL or 0. */
-struct range {
-    struct bytes prefix, from, to, after;
-    uint64_t limit;
-    bool keys_only, count_only;
-};
-
-static struct bytes *lookup_bound(struct range *range, struct bytes name)
-{
-    if (bytes_is(name, "prefix")) {
-        return &range->prefix;
-    }
-    if (bytes_is(name, "from")) {
-        return &range->from;
-    }
-    if (bytes_is(name, "to")) {
-        return &range->to;
-    }
-    if (bytes_is(name, "after")) {
-        return &range->after;
-    }
-    return NULL;
-}
-
-/* Returns false if the fast path does not support the arguments. */
-static bool read_range(struct reader *r, struct range *range)
-{
-    *range = (struct range){0};
-    uint32_t count = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
-    for (uint32_t i = 0; i < count; i++) {
-        struct bytes name = read_str_or_bin(r, SIZE_MAX);
-        struct bytes *bound = lookup_bound(range, name);
-        enum wire_type type = reader_peek(r);
-        if (bound != NULL && bound->data == NULL) {
-            *bound = read_str_or_bin(r, SIZE_MAX);
-        } else if (bytes_is(name, "limit") && type == WIRE_UINT && range->limit == 0) {
-            range->limit = read_u64(r);
-            if (range->limit == 0) {
-                return false;
-            }
-        } else if (bytes_is(name, "keys_only") && type == WIRE_BOOL) {
-            range->keys_only = read_bool(r);
-        } else if (bytes_is(name, "count_only") && type == WIRE_BOOL) {
-            range->count_only = read_bool(r);
-        } else {
-            return false;
-        }
-    }
-    bool has_prefix_and_bounds =
-        range->prefix.data != NULL && (range->from.data != NULL || range->to.data != NULL);
-    bool counts_with_list_options = range->count_only && (range->limit != 0 || range->keys_only);
-    if (has_prefix_and_bounds || counts_with_list_options || range->limit > LIST_MAX) {
-        return false;
-    }
-    return count > 0 && reader_end(r) == ERR_OK;
-}
-
-/* Returns the inclusive lower bound of the range. */
-static struct bytes range_start(struct kv_context *ctx, const struct range *range)
-{
-    struct bytes from = range->prefix.data != NULL ? range->prefix : range->from;
-    if (range->after.data == NULL || bytes_compare(range->after, from) < 0) {
-        return from;
-    }
-    buffer_clear(&ctx->kv->list_key);
-    buffer_add_bytes(&ctx->kv->list_key, range->after);
-    buffer_add_u8(&ctx->kv->list_key, 0); /* No key sorts between `after` and this one. */
-    return buffer_bytes(&ctx->kv->list_key);
-}
-
-/* Reads the key at the cursor, valid until the next call. Returns false at the end of the range.
- * Requires an earlier call of record_path(), which leaves the prefix of all records in kv->path. */
-static bool read_key_in_range(struct kv_context *ctx, const struct range *range,
-                              const struct state_cursor *c, struct bytes *key)
-{
-    struct machine_kv *kv = ctx->kv;
-    if (c->key.size <= kv->prefix_bytes ||
-        memcmp(c->key.data, kv->path.data, kv->prefix_bytes) != 0) {
-        return false;
-    }
-    struct value_key found;
-    struct bytes rest = bytes_of(c->key.data + kv->prefix_bytes, c->key.size - kv->prefix_bytes);
-    st_path_parse(rest, &found, &kv->record);
-    *key = found.string;
-    bool has_prefix =
-        key->size >= range->prefix.size &&
-        (range->prefix.size == 0 || memcmp(key->data, range->prefix.data, range->prefix.size) == 0);
-    return has_prefix && (range->to.data == NULL || bytes_compare(*key, range->to) < 0);
-}
-
-void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
-                           struct buffer *out)
-{
-    write_map(out, 4u + machine_kv_is_temporary(r) + !keys_only);
-    write_u64_field(out, "changes", r->changes);
-    write_u64_field(out, "created", r->created);
-    write_text(out, "key");
-    machine_kv_write_key(key, out);
-    write_lifetime(r, out);
-    if (!keys_only) {
-        write_text(out, "value");
-        write_raw(out, r->value);
-    }
-    write_u64_field(out, "version", r->version);
-}
-
-/* Returns the maximum number of keys that one reply lists or counts. */
-static uint64_t get_limit(const struct range *range)
-{
-    if (range->count_only) {
-        return COUNT_MAX;
-    }
-    return range->limit != 0 ? range->limit : LIST_DEFAULT;
-}
-
-/* The part of a range that fits in one reply. */
-struct page {
-    uint64_t count;
-    bool has_more;
-};
-
-/* Scans one page. Leaves its items in kv->items, and its last key in kv->list_key. Returns false if
- * a record is malformed. */
-static bool scan_page(struct kv_context *ctx, const struct range *range, struct page *out)
-{
-    struct machine_kv *kv = ctx->kv;
-    const uint64_t limit = get_limit(range);
-    size_t listed_bytes = 0;
-    struct state_cursor c;
-    struct bytes key;
-    *out = (struct page){0};
-    buffer_clear(&kv->items);
-    bool on = state_seek(&c, ctx->call->state, record_path(ctx, range_start(ctx, range)));
-    for (; on && read_key_in_range(ctx, range, &c, &key); on = state_next(&c)) {
-        if (!range->count_only) {
-            listed_bytes += key.size + (range->keys_only ? 0 : c.value.size);
-        }
-        /* The first item is listed regardless of its size, so that the caller makes progress. */
-        if (out->count == limit || (out->count > 0 && listed_bytes > LIST_BYTES_MAX)) {
-            out->has_more = true;
-            break;
-        }
-        if (!range->count_only) {
-            struct kv_record r;
-            if (!machine_kv_read_record(c.value, &r)) {
-                return false;
-            }
-            machine_kv_write_item(key, &r, range->keys_only, &kv->items);
-        }
-        out->count++;
-        buffer_clear(&kv->list_key);
-        buffer_add_bytes(&kv->list_key, key);
-    }
-    return true;
-}
-
-/* Writes {items or count, index, next}. next is the last key returned and is present only if more
- * keys remain. */
-static bool list(struct kv_context *ctx, const struct range *range)
-{
-    struct page page;
-    if (!scan_page(ctx, range, &page)) {
-        return false;
-    }
-    write_map(ctx->result, page.has_more ? 3 : 2);
-    if (range->count_only) {
-        write_u64_field(ctx->result, "count", page.count);
-    }
-    write_u64_field(ctx->result, "index", ctx->call->index);
-    if (!range->count_only) {
-        write_text(ctx->result, "items");
-        write_array(ctx->result, (uint32_t)page.count);
-        write_raw(ctx->result, buffer_bytes(&ctx->kv->items));
-    }
-    if (page.has_more) {
-        write_text(ctx->result, "next");
-        machine_kv_write_key(buffer_bytes(&ctx->kv->list_key), ctx->result);
-    }
-    return true;
-}
-
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result)
 {
+    if (!bytes_is(call->name, "get")) {
+        return bytes_is(call->name, "list") && machine_kv_list(kv, call, result);
+    }
     struct kv_context ctx;
     init_context(kv, call, result, &ctx);
     struct reader r = reader_of(call->args);
-    if (bytes_is(call->name, "get")) {
-        return run_single(&ctx, get, &r);
-    }
-    struct range range;
-    return bytes_is(call->name, "list") && read_range(&r, &range) && list(&ctx, &range);
+    return run_single(&ctx, get, &r);
 }
 
 /* ---- other fields of the kv state machine ---------------------------------------------------- */

@@ -48,6 +48,8 @@ void machine_kv_prefix(struct buffer *out);
 /* Appends a string component to a path. After machine_kv_prefix(), this yields the state key of the
  * record with that kv key. */
 void machine_kv_add_key(struct bytes key, struct buffer *path);
+/* Returns the state key of a kv record, which is valid until the next call. */
+struct bytes machine_kv_record_path(struct machine_kv *kv, struct bytes key);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
 /* Encodes a stored record in reply format: {value, version, created, changes, lease, ttl_ms}. */
@@ -103,5 +105,8 @@ bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call 
                             struct buffer *result);
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);
+/* The part of machine_kv_query() for "list". */
+bool machine_kv_list(struct machine_kv *kv, const struct machine_kv_call *call,
+                     struct buffer *result);
 
 #endif
