@@ -578,6 +578,30 @@ static void add_to_an_expiring_key_takes_the_fast_path(void **ctx)
     host_free(h);
 }
 
+/* Applies a command to a subscribed key, as a node does while this version of kv is installed.
+ * Returns its cost. */
+static uint64_t measure_cost(uint64_t version, const char *command, const char *arguments)
+{
+    struct host *h = new_kv("");
+    machine_find(h->machines, bytes_of_string("kv"))->info.version = version;
+    assert_int_equal(apply(h, "kv", "subscribe", "{name='s', prefix=''}"), ERR_OK);
+    assert_int_equal(apply(h, "kv", command, arguments), ERR_OK);
+    const uint64_t cost = machines_last_cost(h->machines);
+    host_free(h);
+    return cost;
+}
+
+/* A node of release 0.11.0, which has version 5, may be applying the same entries. */
+static void released_versions_keep_their_costs(void **ctx)
+{
+    (void)ctx;
+    const char *plain = "{key='k', value=1}";
+    const char *expiring = "{key='k', value=('x'):rep(4096), ttl_ms=9000}";
+    assert_int_equal(measure_cost(6, "set", plain), 0);
+    assert_true(measure_cost(5, "set", plain) > 0);
+    assert_true(measure_cost(5, "set", expiring) > measure_cost(6, "set", expiring));
+}
+
 static void new_user_cannot_renew_the_leases_of_a_removed_namesake(void **ctx)
 {
     (void)ctx;
@@ -682,6 +706,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(c_and_lua_agree_under_subscriptions),
         cmocka_unit_test(c_and_lua_agree_on_combined_renewals),
         cmocka_unit_test(add_to_an_expiring_key_takes_the_fast_path),
+        cmocka_unit_test(released_versions_keep_their_costs),
         cmocka_unit_test(new_user_cannot_renew_the_leases_of_a_removed_namesake),
         cmocka_unit_test(ranges_of_long_values_are_within_the_limit),
         cmocka_unit_test(transaction_reply_size_is_limited),

@@ -84,12 +84,43 @@ static void the_kv_fast_path_treats_values_as_opaque(void **ctx)
     buffer_close(&out);
 }
 
+/* A precision of 16 has the same effect as that width with zeros, but takes no shortcut. */
+static void sortable_formats_match_the_library(void **ctx)
+{
+    (void)ctx;
+    static const char *const calls[] = {
+        "('%016x'):format(0)",
+        "('%016x'):format(-1)",
+        "('%016x'):format(2.0)",
+        "('%016x'):format('17')",
+        "('%016x'):format(1, 2)",
+        "('%016x%016x'):format(math.mininteger, 0x123456789abcdef)",
+        "select(2, pcall(string.format, '%016x%016x', 1))",
+        "select(2, pcall(string.format, '%016x%016x', 1, 0.5))",
+    };
+    for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
+        char fields[128];
+        snprintf(fields, sizeof fields, "apply = { run = function() return %s end }", calls[i]);
+        struct host *fast = host_new(), *plain = host_new();
+        install_m(fast, fields);
+        for (char *at = fields; (at = strstr(at, "%016x")) != NULL;) {
+            at[1] = '.';
+        }
+        install_m(plain, fields);
+        assert_int_equal(cost_of_run(fast), cost_of_run(plain));
+        assert_true(bytes_equal(buffer_bytes(&fast->result), buffer_bytes(&plain->result)));
+        host_free(fast);
+        host_free(plain);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(cost_is_independent_of_earlier_commands),
         cmocka_unit_test(maps_with_colliding_keys_are_rejected),
         cmocka_unit_test(the_kv_fast_path_treats_values_as_opaque),
+        cmocka_unit_test(sortable_formats_match_the_library),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -196,7 +196,7 @@ static void step_get(struct run *run)
 {
     uint8_t buffer[VALUE_SIZES];
     struct bytes value;
-    size_t i = random_key(run);
+    size_t i = rng_chance(&run->rng, 0.3) ? run->read_key : random_key(run);
     uint32_t number = run->model.values[i];
     assert_int_equal(state_get(run->state, run->universe.keys[i], &value), number != 0);
     if (rng_chance(&run->rng, 0.5)) {

@@ -5,6 +5,7 @@
 #include <msgpack.h>
 
 #include "base/rng.h"
+#include "wire/extent.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -128,6 +129,33 @@ static void skip_length_matches_msgpack_c(void **state)
         if (packed.size < 2000) {
             assert_exact_length_required(whole, skip_all);
         }
+        msgpack_sbuffer_destroy(&packed);
+    }
+}
+
+static void skipping_many_values_equals_skipping_each(void **state)
+{
+    (void)state;
+    enum { VALUES = 8 };
+    struct rng rng;
+    rng_seed(&rng, 1);
+    for (int i = 0; i < 300; i++) {
+        msgpack_sbuffer packed;
+        msgpack_sbuffer_init(&packed);
+        msgpack_packer pk;
+        msgpack_packer_init(&pk, &packed, msgpack_sbuffer_write);
+        for (int k = 0; k < VALUES; k++) {
+            pack_random(&pk, &rng, 2);
+        }
+        const uint64_t count = rng_range(&rng, 0, VALUES + 3); /* may exceed the input */
+        struct reader each = reader_of(bytes_of(packed.data, packed.size)), many = each;
+        uint64_t values = 0;
+        for (uint64_t k = 0; k < count; k++) {
+            values += read_skip(&each);
+        }
+        assert_int_equal(read_skip_many(&many, count), values);
+        assert_ptr_equal(many.at, each.at);
+        assert_int_equal(many.err, each.err);
         msgpack_sbuffer_destroy(&packed);
     }
 }
@@ -278,6 +306,7 @@ int main(void)
         cmocka_unit_test(numbers_round_trip),
         cmocka_unit_test(strings_of_every_header_size_round_trip),
         cmocka_unit_test(skip_length_matches_msgpack_c),
+        cmocka_unit_test(skipping_many_values_equals_skipping_each),
         cmocka_unit_test(validation_of_random_bytes_matches_msgpack_c),
         cmocka_unit_test(nesting_beyond_the_limit_is_rejected),
         cmocka_unit_test(declared_count_is_bounded_by_remaining_input),
