@@ -104,50 +104,29 @@ end
 
 -- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer
 -- could block the subscription permanently.
--- Each event comes from one constructor, because a table is rebuilt several times while it grows.
-local function decode_item(item, id, last)
-  local key = item.key
-  local index = item.index
+local function decode_item(item)
   if item.dropped then
-    return { type = "gap", id = id, index = index, last = last, count = item.dropped }
+    return { type = "gap", count = item.dropped }
   end
   local change, err = core.decode_change(item.change)
   if not change then
-    return {
-      type = "set",
-      id = id,
-      key = key,
-      index = index,
-      last = last,
-      version = index,
-      err = err,
-    }
+    return { type = "set", version = item.index, err = err }
   end
-  local record = change.after
-  if not record then
-    return { type = "delete", id = id, key = key, index = index, last = last }
-  end
-  return {
-    type = "set",
-    id = id,
-    key = key,
-    index = index,
-    last = last,
-    value = record.value,
-    version = record.version,
-    created = record.created,
-    changes = record.changes,
-    lease = record.lease,
-    ttl_ms = record.ttl_ms,
-  }
+  local event = change.after or {}
+  event.type = change.after and "set" or "delete"
+  return event
 end
 
 local function decode_batch(name, items)
   local events = {}
   for i, item in ipairs(items) do
     core.reset_budget()
-    local id = ("%s-%d-%d"):format(name, item.index, item.sequence)
-    events[i] = decode_item(item, id, i == #items or items[i + 1].index ~= item.index)
+    local event = decode_item(item)
+    event.id = ("%s-%d-%d"):format(name, item.index, item.sequence)
+    event.key = item.key
+    event.index = item.index
+    event.last = i == #items or items[i + 1].index ~= item.index
+    events[i] = event
   end
   return events
 end
