@@ -77,12 +77,13 @@ void subscription_set_prefix(struct subscription *s, struct bytes prefix)
     }
 }
 
-bool subscription_find(const struct state *state, const char *name, struct subscription *out)
+bool subscription_find(struct state *state, const char *name, struct subscription *out)
 {
     struct buffer path = subscription_path(name);
     struct bytes record;
     *out = (struct subscription){0};
-    bool found = state_get(state, buffer_bytes(&path), &record) && decode_subscription(record, out);
+    bool found = state_get_for_update(state, buffer_bytes(&path), &record) &&
+                 decode_subscription(record, out);
     buffer_close(&path);
     return found;
 }
@@ -134,6 +135,7 @@ void subscriptions_load(struct subscriptions *all)
     struct state_cursor c;
     struct subscriptions old = *all; /* The activity is not stored, so it is carried over. */
     *all = (struct subscriptions){.state = old.state};
+    machine_kv_prefix(&all->records_prefix);
     bool on = state_seek(&c, all->state, buffer_bytes(&first));
     for (; on && bytes_compare(c.key, buffer_bytes(&end)) < 0; on = state_next(&c)) {
         struct subscription s;
@@ -157,6 +159,7 @@ void subscriptions_close(struct subscriptions *all)
     while (all->count > 0) {
         buffer_close(&all->at[--all->count].prefix);
     }
+    buffer_close(&all->records_prefix);
 }
 
 /* ---- rows ------------------------------------------------------------------------------------ */
@@ -247,11 +250,12 @@ bool backlog_append(struct state *state, struct subscription *s,
     uint64_t bytes = path.size + row.size + changes->pairs.size + STATE_ENTRY_OVERHEAD_BYTES;
     bool fits = bytes <= available_bytes && bytes <= BACKLOG_ROW_BYTES_MAX;
     if (fits) {
+        s->bytes += bytes;
+        advance(s, changes);
+        subscription_save(state, s); /* As the first write, this reuses the search for s. */
         write_raw(&row, buffer_bytes(&changes->pairs));
         enum err e = state_set(state, buffer_bytes(&path), buffer_bytes(&row));
         ASSERT(e == ERR_OK);
-        s->bytes += bytes;
-        advance(s, changes);
     }
     buffer_close(&path);
     buffer_close(&row);

@@ -41,7 +41,7 @@ struct subscription {
 };
 
 /* Returns false if the subscription does not exist. */
-bool subscription_find(const struct state *state, const char *name, struct subscription *out);
+bool subscription_find(struct state *state, const char *name, struct subscription *out);
 void subscription_set_prefix(struct subscription *s, struct bytes prefix);
 void subscription_save(struct state *state, const struct subscription *s);
 /* Deletes a subscription, whose backlog must be empty. */
@@ -54,10 +54,11 @@ struct backlog_changes {
     struct buffer pairs; /* key and record of each change, as MessagePack binaries */
 };
 
-/* The functions that modify a backlog also update *s, which the caller must then save. */
+/* The functions that modify a backlog also update *s. Except after backlog_append(), the caller must
+ * then save it. */
 
-/* Appends a row. Returns false, with no effect, if the row needs more than available_bytes or
- * BACKLOG_ROW_BYTES_MAX. */
+/* Appends a row and saves *s. Returns false, with no effect, if the row needs more than
+ * available_bytes or BACKLOG_ROW_BYTES_MAX. */
 bool backlog_append(struct state *state, struct subscription *s,
                     const struct backlog_changes *changes, uint64_t available_bytes);
 /* Records the changes as a gap. */

@@ -11,6 +11,7 @@
  * subscriber's own, can exceed it by half, so that deletions cannot use up the space that the
  * subscriber needs to make progress. These are the minimum sizes of the two allowances. */
 enum { DELETE_RESERVE_BYTES_MIN = 16 << 10, WRITE_RESERVE_BYTES_MIN = 1 << 20 };
+enum { PAIR_HEADERS_BYTES_MAX = 10 }; /* two MessagePack binaries */
 
 struct matched_changes {
     struct backlog_changes changes;
@@ -19,7 +20,6 @@ struct matched_changes {
 
 struct capture {
     const struct subscriptions *all;
-    struct buffer table; /* state key prefix of kv records */
     struct buffer scratch;
     struct matched_changes matched[SUBSCRIPTIONS_MAX]; /* indexed like all->at */
 };
@@ -44,12 +44,13 @@ static void on_change(void *ctx, struct bytes state_key, struct bytes before, st
 {
     (void)before;
     struct capture *c = ctx;
-    struct bytes key = machine_kv_key(state_key, c->table.size, &c->scratch);
+    struct bytes key = machine_kv_key(state_key, c->all->records_prefix.size, &c->scratch);
     for (uint32_t i = 0; i < c->all->count; i++) {
         struct matched_changes *m = &c->matched[i];
         if (covers(&c->all->at[i], key)) {
             m->has_set |= after.size > 0; /* A deleted key has no record. */
             m->changes.count++;
+            buffer_reserve(&m->changes.pairs, key.size + after.size + PAIR_HEADERS_BYTES_MAX);
             write_bin(&m->changes.pairs, key);
             write_bin(&m->changes.pairs, after);
         }
@@ -116,7 +117,6 @@ static enum err record_changes(struct state *state, struct subscription *s,
 {
     const uint64_t in_backlog = backlog_room(s, m, write), in_quota = quota_room(state, m, write);
     if (backlog_append(state, s, &m->changes, min_u64(in_quota, in_backlog))) {
-        subscription_save(state, s);
         return ERR_OK;
     }
     /* Deletions are never rejected, because lease expiration must not fail. */
@@ -144,9 +144,8 @@ enum err subscriptions_capture(struct subscriptions *all, const struct subscript
         return ERR_OK;
     }
     struct capture c = {.all = all};
-    machine_kv_prefix(&c.table);
     const struct state_listener listener = {
-        .prefix = buffer_bytes(&c.table), .changed = on_change, .ctx = &c};
+        .prefix = buffer_bytes(&all->records_prefix), .changed = on_change, .ctx = &c};
     state_visit_uncommitted(all->state, &listener);
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < all->count; i++) {
@@ -159,7 +158,6 @@ enum err subscriptions_capture(struct subscriptions *all, const struct subscript
         }
         buffer_close(&m->changes.pairs); /* The loop continues after an error, to free these. */
     }
-    buffer_close(&c.table);
     buffer_close(&c.scratch);
     return e;
 }

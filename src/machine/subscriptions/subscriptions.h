@@ -33,6 +33,7 @@ struct subscription_activity {
 /* In-memory index of the stored subscriptions, in name order. To initialize it, zero it and set state. */
 struct subscriptions {
     struct state *state;
+    struct buffer records_prefix; /* machine_kv_prefix() */
     uint32_t count;
     struct subscribed_prefix {
         char name[SUBSCRIPTION_NAME_BYTES_MAX + 1];

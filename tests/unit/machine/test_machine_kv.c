@@ -338,8 +338,7 @@ static const char *generate_lease_command(struct rng *rng, struct buffer *out)
 
 /* Generates a request about one of a few subscriptions, whose prefixes overlap and whose backlogs
  * fill up. Acknowledgments need the ID and the sequence numbers, which are read from the state. */
-static void generate_subscription_command(struct rng *rng, const struct state *state,
-                                          struct buffer *out)
+static void generate_subscription_command(struct rng *rng, struct state *state, struct buffer *out)
 {
     static const char *const names[] = {"a", "ab", "b"};
     static const char *const prefixes[] = {"", "k", "k1", "k2", "q/", "\xc3", "unused/"};
