@@ -23,7 +23,7 @@ struct defragment {
 struct state {
     struct tree current;
     uint64_t writes; /* Modification counter, used to revalidate cursors. */
-    /* The record that state_get_for_update() has found. The path is valid if its depth is not 0
+    /* The record that the last search for an update has found. The path is valid if its depth is not 0
      * and `writes` still equals found_writes. */
     struct tree_path found;
     uint64_t found_writes;

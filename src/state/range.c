@@ -1,7 +1,20 @@
 /* Range and prefix deletion. */
 #include "base/bytes.h"
+#include "state/internal.h"
 #include "state/state.h"
 #include "state/tree_node.h"
+
+/* Passes on the cursor's path, so that the deletion needs no search of its own. */
+static void delete_at(struct state *s, const struct state_cursor *c)
+{
+    s->found_writes = s->writes;
+    s->found.depth = c->depth;
+    for (size_t i = 0; i < c->depth; i++) {
+        s->found.step[i].node = (struct tree_node *)c->path[i].node;
+        s->found.step[i].at = c->path[i].at;
+    }
+    state_delete(s, c->key);
+}
 
 size_t state_delete_range(struct state *s, struct state_range range, size_t count_max)
 {
@@ -11,7 +24,7 @@ size_t state_delete_range(struct state *s, struct state_range range, size_t coun
         if (range.hi.size > 0 && bytes_compare(c.key, range.hi) >= 0) {
             break;
         }
-        state_delete(s, c.key);
+        delete_at(s, &c);
         count++;
     }
     return count;
@@ -25,7 +38,7 @@ size_t state_delete_prefix(struct state *s, struct bytes prefix, size_t count_ma
         if (common_prefix_size(c.key, prefix, prefix.size) < prefix.size) {
             break;
         }
-        state_delete(s, c.key);
+        delete_at(s, &c);
         count++;
     }
     return count;
