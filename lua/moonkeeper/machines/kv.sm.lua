@@ -1048,7 +1048,8 @@ local function prefix_end(prefix)
     size = size - 1
   end
   if size > 0 then
-    return prefix:sub(1, size - 1) .. string.char(prefix:byte(size) + 1)
+    -- If the meter sampled a `..`, that would use up 8% of the budget of a user's transaction.
+    return table.concat({ prefix:sub(1, size - 1), string.char(prefix:byte(size) + 1) })
   end
 end
 
