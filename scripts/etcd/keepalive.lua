@@ -3,8 +3,8 @@
 --
 -- The stream's main task collects lease IDs in batches, and each batch has a task that renews them.
 -- A batch starts when it is full or when the previous one has finished. Batches send their
--- responses in order. If a stream is idle, a batch of periodic renewals joins those of other streams
--- instead (etcd.renewal_groups).
+-- responses in order. If a stream is idle, a batch of periodic renewals joins those of other
+-- streams instead (etcd.renewal_groups).
 --
 -- `batches` lists the unfinished batches, oldest first. Without spare capacity (etcd.capacity), a
 -- batch is already full at SMALL_BATCH_IDS.

@@ -2,8 +2,8 @@
 --
 -- The node sends such renewals at most once in GROUP_MS, in one *group* for each user. A renewal
 -- that waits for its group is missing from the log if a stall begins in that time. A lease is
--- therefore granted with a *margin* of GROUP_MS beyond the TTL that its client is told, and only the
--- renewals of leases with that margin wait.
+-- therefore granted with a *margin* of GROUP_MS beyond the TTL that its client is told, and only
+-- the renewals of leases with that margin wait.
 --
 -- The task of a group's first batch sends the group. A batch that gets no result from it, for
 -- example because that task was canceled, is renewed by itself.
