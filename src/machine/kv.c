@@ -1,12 +1,11 @@
 #include "machine/kv.h"
 
-#include <inttypes.h>
 #include <sha2.h>
 #include <stdckdint.h>
-#include <stdio.h>
 #include <string.h>
 #include <xxhash.h>
 
+#include "base/hex.h"
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "machine/internal.h"
@@ -18,21 +17,20 @@
 
 enum {
     KEY_BYTES_MAX = 1024,
-    SUFFIX_BYTES = 16, /* the hexadecimal log index that "create" appends to a prefix */
-    RECORD_FIELDS = 5, /* [version, created, changes, lifetime, value] */
+    SUFFIX_BYTES = HEX_U64_DIGITS, /* the log index that "create" appends to a prefix */
+    RECORD_FIELDS = 5,             /* [version, created, changes, lifetime, value] */
     OPERATIONS_MAX = 128,
     /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
     TABLE_BYTES_MAX = 4096,
     TABLE_DEPTH_MAX = 8,
     RESULTS_BYTES_MAX = 1 << 20, /* per transaction */
-    /* These must equal the constants of the same names in kv.sm.lua. */
-    LIST_DEFAULT = 100,
-    LIST_MAX = 1000,
-    LIST_BYTES_MAX = 1 << 20,
-    COUNT_MAX = 10000,
-    TTL_MIN_MS = 100,
-    ADD_VERSION = 6, /* first version of kv.sm.lua with "add" */
+    TTL_MIN_MS = 100,            /* as in kv.sm.lua */
+    ADD_VERSION = 6,             /* first version of kv.sm.lua with "add" */
+    /* With earlier versions, all writes under a subscription run in Lua. Only Lua has an instruction
+     * limit, so the nodes of different releases must choose the same path. */
+    SUBSCRIBED_VERSION = 6,
+    BOUNDED_VERSION = 6, /* Earlier versions pay for the instructions of all commands. */
 };
 #define TTL_MAX_MS INT64_C(9000000000000) /* as in kv.sm.lua */
 
@@ -69,7 +67,7 @@ enum field {
     FIELD_VALUE = 4,
     FIELD_IF_VERSION = 8,
     FIELD_OP = 16,
-    FIELD_RESERVE = 32, /* ignored if the write fits within the quota */
+    FIELD_RESERVE = 32,
     FIELD_AMOUNT = 64,
     FIELD_TTL = 128,
 };
@@ -78,8 +76,10 @@ struct arguments {
     unsigned given; /* enum field */
     struct bytes key, prefix, op;
     struct bytes value; /* raw MessagePack */
+    struct bytes text;  /* contents of the value if it is a string; otherwise, data is NULL */
     uint64_t if_version;
     int64_t amount, ttl_ms;
+    bool reserve;
 };
 
 /* Returns the enum field with this name, or 0. */
@@ -104,6 +104,21 @@ static unsigned lookup_field(struct bytes name)
     return 0;
 }
 
+/* Most values are strings, which need neither a scan for their end nor a general copy. */
+static void read_value(struct reader *r, struct arguments *a)
+{
+    const uint8_t *start = r->at;
+    const enum wire_type type = reader_peek(r);
+    if (type == WIRE_STR) {
+        a->text = read_str(r, SIZE_MAX);
+    } else if (type == WIRE_BIN) {
+        a->text = read_bin(r, SIZE_MAX);
+    } else {
+        read_skip(r);
+    }
+    a->value = bytes_of(start, (size_t)(r->at - start));
+}
+
 /* Parses the argument map. Returns false if the fast path does not support it. */
 static bool read_arguments(struct reader *r, struct arguments *a)
 {
@@ -123,7 +138,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->prefix = read_str_or_bin(r, KEY_BYTES_MAX - SUFFIX_BYTES);
             break;
         case FIELD_RESERVE:
-            read_bool(r);
+            a->reserve = read_bool(r);
             break;
         case FIELD_OP:
             a->op = read_str_or_bin(r, SIZE_MAX);
@@ -133,7 +148,7 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             a->if_version = reader_peek(r) == WIRE_UINT ? read_u64(r) : UINT64_MAX;
             break;
         case FIELD_VALUE:
-            a->value = read_raw(r);
+            read_value(r, a);
             break;
         case FIELD_AMOUNT:
             a->amount = read_i64(r);
@@ -160,6 +175,8 @@ struct kv_context {
     const struct machine_kv_call *call;
     struct machine_kv *kv;
     struct buffer *result;
+    bool is_txn;
+    struct machine_kv_effects effects;
     /* Hashes of modified keys. A transaction may modify each key only once. */
     uint64_t changed[OPERATIONS_MAX];
     size_t changed_count;
@@ -172,6 +189,8 @@ static void init_context(struct machine_kv *kv, const struct machine_kv_call *ca
     out->call = call;
     out->kv = kv;
     out->result = result;
+    out->is_txn = false;
+    out->effects = (struct machine_kv_effects){0};
     out->changed_count = 0;
 }
 
@@ -196,15 +215,14 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
     return key.string;
 }
 
-/* Returns the state key of a kv record, which is valid until the next call. */
-static struct bytes record_path(struct kv_context *ctx, struct bytes key)
+struct bytes machine_kv_record_path(struct machine_kv *kv, struct bytes key)
 {
-    struct buffer *path = &ctx->kv->path;
-    if (ctx->kv->prefix_bytes == 0) {
+    struct buffer *path = &kv->path;
+    if (kv->prefix_bytes == 0) {
         machine_kv_prefix(path);
-        ctx->kv->prefix_bytes = path->size;
+        kv->prefix_bytes = path->size;
     }
-    path->size = ctx->kv->prefix_bytes;
+    path->size = kv->prefix_bytes;
     machine_kv_add_key(key, path);
     return buffer_bytes(path);
 }
@@ -264,28 +282,33 @@ static bool find_record(const struct kv_context *ctx, struct bytes path, struct 
 /* Returns true if the value is so small that the fast path may process it without metering. */
 static bool is_cheap(struct bytes value)
 {
+    if (value.size <= TABLE_BYTES_MAX) {
+        return true;
+    }
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
-    bool is_text = type == WIRE_STR || type == WIRE_BIN;
-    return value.size <= (is_text ? TEXT_BYTES_MAX : TABLE_BYTES_MAX);
+    return (type == WIRE_STR || type == WIRE_BIN) && value.size <= TEXT_BYTES_MAX;
 }
 
 /* Appends the value in canonical form. Returns false if it must be handled by Lua. */
-static bool write_value(struct bytes value, struct buffer *out)
+static bool write_value(const struct arguments *a, struct buffer *out)
 {
-    struct reader r = reader_of(value);
-    uint32_t depth;
-    return reader_peek(&r) != WIRE_NIL && is_cheap(value) &&
-           value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
-}
-
-/* Notes that the command modifies a key. Returns false if it has already done so, or if a
- * subscription must record the change. A hash collision only leaves the command to Lua. */
-static bool mark_changed(struct kv_context *ctx, struct bytes key)
-{
-    if (subscriptions_match(ctx->call->subscriptions, key)) {
+    if (!is_cheap(a->value)) {
         return false;
     }
+    if (a->text.data != NULL) {
+        machine_kv_write_key(a->text, out); /* All strings have the same encoding. */
+        return true;
+    }
+    struct reader r = reader_of(a->value);
+    uint32_t depth;
+    return reader_peek(&r) != WIRE_NIL && value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
+}
+
+/* Returns false if the transaction has already modified the key. A hash collision only leaves the
+ * command to Lua. */
+static bool is_first_change(struct kv_context *ctx, struct bytes key)
+{
     uint64_t hash = XXH3_64bits(key.data, key.size);
     for (size_t i = 0; i < ctx->changed_count; i++) {
         if (ctx->changed[i] == hash) {
@@ -294,6 +317,22 @@ static bool mark_changed(struct kv_context *ctx, struct bytes key)
     }
     ctx->changed[ctx->changed_count++] = hash;
     return true;
+}
+
+/* Notes that the command is about to modify a key. Returns false if it must run in Lua. */
+static bool mark_changed(struct kv_context *ctx, struct bytes key)
+{
+    if (!ctx->effects.is_subscribed && subscriptions_match(ctx->call->subscriptions, key)) {
+        if (ctx->call->version < SUBSCRIBED_VERSION) {
+            return false;
+        }
+        /* A full backlog rejects the command after its write, so even one operation needs this. */
+        if (!ctx->is_txn) {
+            state_begin(ctx->call->state);
+        }
+        ctx->effects.is_subscribed = true;
+    }
+    return !ctx->is_txn || is_first_change(ctx, key);
 }
 
 /* Begins the record that replaces old, and keeps its lifetime. The caller must append the value. */
@@ -327,10 +366,10 @@ static bool store_record(struct kv_context *ctx, struct bytes path, const struct
 /* Replaces old, which must not be temporary. Returns false if Lua must handle the value, or if the
  * write might exceed the quota. */
 static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
-                struct bytes value)
+                const struct arguments *a)
 {
     struct buffer *record = begin_record(ctx, old);
-    return write_value(value, record) && store_record(ctx, path, record);
+    return write_value(a, record) && store_record(ctx, path, record);
 }
 
 /* Returns true if the if_version condition is absent or satisfied. */
@@ -360,6 +399,22 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
     write_u64_field(out, "version", r.version);
 }
 
+void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
+                           struct buffer *out)
+{
+    write_map(out, 4u + machine_kv_is_temporary(r) + !keys_only);
+    write_u64_field(out, "changes", r->changes);
+    write_u64_field(out, "created", r->created);
+    write_text(out, "key");
+    machine_kv_write_key(key, out);
+    write_lifetime(r, out);
+    if (!keys_only) {
+        write_text(out, "value");
+        write_raw(out, r->value);
+    }
+    write_u64_field(out, "version", r->version);
+}
+
 /* ---- commands (replies are maps with sorted keys) -------------------------------------------- */
 
 /* An operation returns false if it must run in Lua. */
@@ -369,11 +424,10 @@ static bool set(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
-        !version_matches(a, &old) || !mark_changed(ctx, a->key) ||
-        !put(ctx, path, &old, a->value)) {
+        !version_matches(a, &old) || !mark_changed(ctx, a->key) || !put(ctx, path, &old, a)) {
         return false;
     }
     write_map(ctx->result, 2);
@@ -405,7 +459,7 @@ static bool add(struct kv_context *ctx, const struct arguments *a)
         !has_only(a, FIELD_KEY | FIELD_AMOUNT, FIELD_TTL | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     int64_t sum;
     if (!find_record(ctx, path, &old) || !keeps_lifetime(a, &old) ||
@@ -430,14 +484,14 @@ static bool create(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    char text[KEY_BYTES_MAX + 1];
+    char text[KEY_BYTES_MAX];
     memcpy(text, a->prefix.data, a->prefix.size);
-    snprintf(text + a->prefix.size, SUFFIX_BYTES + 1, "%016" PRIx64, ctx->call->index);
+    hex_format_u64(ctx->call->index, text + a->prefix.size);
     struct bytes key = bytes_of(text, a->prefix.size + SUFFIX_BYTES);
-    struct bytes path = record_path(ctx, key);
+    struct bytes path = machine_kv_record_path(ctx->kv, key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || old.version != 0 || !mark_changed(ctx, key) ||
-        !put(ctx, path, &old, a->value)) {
+        !put(ctx, path, &old, a)) {
         return false;
     }
     write_map(ctx->result, 3);
@@ -453,7 +507,7 @@ static bool delete_key(struct kv_context *ctx, const struct arguments *a)
     if (!has_only(a, FIELD_KEY, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
-    struct bytes path = record_path(ctx, a->key);
+    struct bytes path = machine_kv_record_path(ctx->kv, a->key);
     struct kv_record old;
     if (!find_record(ctx, path, &old) || machine_kv_is_temporary(&old) ||
         !version_matches(a, &old)) {
@@ -473,7 +527,8 @@ static bool delete_key(struct kv_context *ctx, const struct arguments *a)
 static bool get(struct kv_context *ctx, const struct arguments *a)
 {
     struct kv_record found;
-    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(ctx, record_path(ctx, a->key), &found)) {
+    if (!has_only(a, FIELD_KEY, FIELD_OP) ||
+        !find_record(ctx, machine_kv_record_path(ctx->kv, a->key), &found)) {
         return false;
     }
     /* A transaction must fail wherever Lua would exhaust its budget, so Lua reads large values. */
@@ -518,6 +573,11 @@ static operation_fn lookup_operation(struct bytes name)
     return NULL;
 }
 
+bool machine_kv_is_bounded(struct bytes command, uint64_t version)
+{
+    return version >= BOUNDED_VERSION && lookup_operation(command) != NULL;
+}
+
 /* Runs a transaction whose arguments are ops and optionally reserve, in this order. */
 static bool run_operations(struct kv_context *ctx, struct reader *r)
 {
@@ -541,256 +601,66 @@ static bool run_operations(struct kv_context *ctx, struct reader *r)
         if (run == NULL || !run(ctx, &a) || ctx->result->size - start > RESULTS_BYTES_MAX) {
             return false;
         }
+        ctx->effects.uses_reserve |= a.reserve;
     }
     write_bool_field(ctx->result, "succeeded", true);
+    ctx->effects.uses_reserve |= fields == 2;
     bool is_supported =
         fields == 1 || (bytes_is(read_str_or_bin(r, SIZE_MAX), "reserve") && read_bool(r));
     return is_supported && reader_end(r) == ERR_OK;
 }
 
-/* Runs a transaction atomically. */
-static bool txn(struct kv_context *ctx, struct reader *r)
+/* Runs an operation outside a transaction. It makes all of its checks before its only write. */
+static bool run_single(struct kv_context *ctx, operation_fn operation, struct reader *r)
 {
-    state_begin(ctx->call->state);
-    bool done = run_operations(ctx, r);
-    if (done) {
-        state_commit(ctx->call->state);
-    } else {
-        state_rollback(ctx->call->state);
+    struct arguments a;
+    if (!read_arguments(r, &a) || reader_end(r) != ERR_OK || (a.given & FIELD_OP) != 0) {
+        return false;
     }
-    return done;
+    ctx->effects.uses_reserve = a.reserve;
+    return operation(ctx, &a);
 }
 
-/* Runs one operation, or a transaction if operation is NULL. A single operation needs no rollback,
- * because it makes all of its checks before its only write. */
-static bool run(struct machine_kv *kv, const struct machine_kv_call *call, operation_fn operation,
-                struct buffer *result)
+bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
+                      struct buffer *result, struct machine_kv_effects *effects_out)
 {
     struct kv_context ctx;
     init_context(kv, call, result, &ctx);
     struct reader r = reader_of(call->args);
-    size_t start = result->size;
+    const size_t start = result->size;
+    const operation_fn operation = lookup_operation(call->name);
     bool done;
     if (operation != NULL) {
-        struct arguments a;
-        done = read_arguments(&r, &a) && reader_end(&r) == ERR_OK && (a.given & FIELD_OP) == 0 &&
-               operation(&ctx, &a);
+        done = operation != get && run_single(&ctx, operation, &r); /* get is only a query */
+    } else if (bytes_is(call->name, "txn")) {
+        ctx.is_txn = true;
+        state_begin(call->state);
+        done = run_operations(&ctx, &r);
     } else {
-        done = txn(&ctx, &r);
+        done = bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
     }
     if (!done) {
+        if (state_in_transaction(call->state)) {
+            state_rollback(call->state);
+        }
         result->size = start;
+    } else if (ctx.is_txn && !ctx.effects.is_subscribed) {
+        state_commit(call->state);
     }
+    *effects_out = ctx.effects;
     return done;
-}
-
-bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
-                      struct buffer *result)
-{
-    operation_fn operation = lookup_operation(call->name);
-    if (operation != NULL) {
-        return operation != get && run(kv, call, operation, result); /* get is only a query */
-    }
-    if (bytes_is(call->name, "txn")) {
-        return run(kv, call, NULL, result);
-    }
-    return bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
-}
-
-/* ---- ranges --------------------------------------------------------------------------------- */
-
-/* Arguments of a list query. Omitted arguments are NULL or 0. */
-struct range {
-    struct bytes prefix, from, to, after;
-    uint64_t limit;
-    bool keys_only, count_only;
-};
-
-static struct bytes *lookup_bound(struct range *range, struct bytes name)
-{
-    if (bytes_is(name, "prefix")) {
-        return &range->prefix;
-    }
-    if (bytes_is(name, "from")) {
-        return &range->from;
-    }
-    if (bytes_is(name, "to")) {
-        return &range->to;
-    }
-    if (bytes_is(name, "after")) {
-        return &range->after;
-    }
-    return NULL;
-}
-
-/* Returns false if the fast path does not support the arguments. */
-static bool read_range(struct reader *r, struct range *range)
-{
-    *range = (struct range){0};
-    uint32_t count = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
-    for (uint32_t i = 0; i < count; i++) {
-        struct bytes name = read_str_or_bin(r, SIZE_MAX);
-        struct bytes *bound = lookup_bound(range, name);
-        enum wire_type type = reader_peek(r);
-        if (bound != NULL && bound->data == NULL) {
-            *bound = read_str_or_bin(r, SIZE_MAX);
-        } else if (bytes_is(name, "limit") && type == WIRE_UINT && range->limit == 0) {
-            range->limit = read_u64(r);
-            if (range->limit == 0) {
-                return false;
-            }
-        } else if (bytes_is(name, "keys_only") && type == WIRE_BOOL) {
-            range->keys_only = read_bool(r);
-        } else if (bytes_is(name, "count_only") && type == WIRE_BOOL) {
-            range->count_only = read_bool(r);
-        } else {
-            return false;
-        }
-    }
-    bool has_prefix_and_bounds =
-        range->prefix.data != NULL && (range->from.data != NULL || range->to.data != NULL);
-    bool counts_with_list_options = range->count_only && (range->limit != 0 || range->keys_only);
-    if (has_prefix_and_bounds || counts_with_list_options || range->limit > LIST_MAX) {
-        return false;
-    }
-    return count > 0 && reader_end(r) == ERR_OK;
-}
-
-/* Returns the inclusive lower bound of the range. */
-static struct bytes range_start(struct kv_context *ctx, const struct range *range)
-{
-    struct bytes from = range->prefix.data != NULL ? range->prefix : range->from;
-    if (range->after.data == NULL || bytes_compare(range->after, from) < 0) {
-        return from;
-    }
-    buffer_clear(&ctx->kv->list_key);
-    buffer_add_bytes(&ctx->kv->list_key, range->after);
-    buffer_add_u8(&ctx->kv->list_key, 0); /* No key sorts between `after` and this one. */
-    return buffer_bytes(&ctx->kv->list_key);
-}
-
-/* Reads the key at the cursor, valid until the next call. Returns false at the end of the range.
- * Requires an earlier call of record_path(), which leaves the prefix of all records in kv->path. */
-static bool read_key_in_range(struct kv_context *ctx, const struct range *range,
-                              const struct state_cursor *c, struct bytes *key)
-{
-    struct machine_kv *kv = ctx->kv;
-    if (c->key.size <= kv->prefix_bytes ||
-        memcmp(c->key.data, kv->path.data, kv->prefix_bytes) != 0) {
-        return false;
-    }
-    struct value_key found;
-    struct bytes rest = bytes_of(c->key.data + kv->prefix_bytes, c->key.size - kv->prefix_bytes);
-    st_path_parse(rest, &found, &kv->record);
-    *key = found.string;
-    bool has_prefix =
-        key->size >= range->prefix.size &&
-        (range->prefix.size == 0 || memcmp(key->data, range->prefix.data, range->prefix.size) == 0);
-    return has_prefix && (range->to.data == NULL || bytes_compare(*key, range->to) < 0);
-}
-
-void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
-                           struct buffer *out)
-{
-    write_map(out, 4u + machine_kv_is_temporary(r) + !keys_only);
-    write_u64_field(out, "changes", r->changes);
-    write_u64_field(out, "created", r->created);
-    write_text(out, "key");
-    machine_kv_write_key(key, out);
-    write_lifetime(r, out);
-    if (!keys_only) {
-        write_text(out, "value");
-        write_raw(out, r->value);
-    }
-    write_u64_field(out, "version", r->version);
-}
-
-/* Returns the maximum number of keys that one reply lists or counts. */
-static uint64_t get_limit(const struct range *range)
-{
-    if (range->count_only) {
-        return COUNT_MAX;
-    }
-    return range->limit != 0 ? range->limit : LIST_DEFAULT;
-}
-
-/* The part of a range that fits in one reply. */
-struct page {
-    uint64_t count;
-    bool has_more;
-};
-
-/* Scans one page. Leaves its items in kv->items, and its last key in kv->list_key. Returns false if
- * a record is malformed. */
-static bool scan_page(struct kv_context *ctx, const struct range *range, struct page *out)
-{
-    struct machine_kv *kv = ctx->kv;
-    const uint64_t limit = get_limit(range);
-    size_t listed_bytes = 0;
-    struct state_cursor c;
-    struct bytes key;
-    *out = (struct page){0};
-    buffer_clear(&kv->items);
-    bool on = state_seek(&c, ctx->call->state, record_path(ctx, range_start(ctx, range)));
-    for (; on && read_key_in_range(ctx, range, &c, &key); on = state_next(&c)) {
-        if (!range->count_only) {
-            listed_bytes += key.size + (range->keys_only ? 0 : c.value.size);
-        }
-        /* The first item is listed regardless of its size, so that the caller makes progress. */
-        if (out->count == limit || (out->count > 0 && listed_bytes > LIST_BYTES_MAX)) {
-            out->has_more = true;
-            break;
-        }
-        if (!range->count_only) {
-            struct kv_record r;
-            if (!machine_kv_read_record(c.value, &r)) {
-                return false;
-            }
-            machine_kv_write_item(key, &r, range->keys_only, &kv->items);
-        }
-        out->count++;
-        buffer_clear(&kv->list_key);
-        buffer_add_bytes(&kv->list_key, key);
-    }
-    return true;
-}
-
-/* Writes {items or count, index, next}. next is the last key returned and is present only if more
- * keys remain. */
-static bool list(struct kv_context *ctx, const struct range *range)
-{
-    struct page page;
-    if (!scan_page(ctx, range, &page)) {
-        return false;
-    }
-    write_map(ctx->result, page.has_more ? 3 : 2);
-    if (range->count_only) {
-        write_u64_field(ctx->result, "count", page.count);
-    }
-    write_u64_field(ctx->result, "index", ctx->call->index);
-    if (!range->count_only) {
-        write_text(ctx->result, "items");
-        write_array(ctx->result, (uint32_t)page.count);
-        write_raw(ctx->result, buffer_bytes(&ctx->kv->items));
-    }
-    if (page.has_more) {
-        write_text(ctx->result, "next");
-        machine_kv_write_key(buffer_bytes(&ctx->kv->list_key), ctx->result);
-    }
-    return true;
 }
 
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result)
 {
-    if (!bytes_is(call->name, "list")) {
-        return bytes_is(call->name, "get") && run(kv, call, get, result);
+    if (!bytes_is(call->name, "get")) {
+        return bytes_is(call->name, "list") && machine_kv_list(kv, call, result);
     }
     struct kv_context ctx;
     init_context(kv, call, result, &ctx);
-    struct range range;
     struct reader r = reader_of(call->args);
-    return read_range(&r, &range) && list(&ctx, &range);
+    return run_single(&ctx, get, &r);
 }
 
 /* ---- other fields of the kv state machine ---------------------------------------------------- */

@@ -39,11 +39,17 @@ void machine_kv_close(struct machine_kv *kv);
  * released source, and the fast path must remain equivalent to each of them. */
 bool machine_kv_is_builtin(struct bytes source);
 
+/* Returns true if a command of this version of the built-in kv runs a bounded number of Lua
+ * instructions, because it writes only one key. The result affects the command's cost. */
+bool machine_kv_is_bounded(struct bytes command, uint64_t version);
+
 /* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
 /* Appends a string component to a path. After machine_kv_prefix(), this yields the state key of the
  * record with that kv key. */
 void machine_kv_add_key(struct bytes key, struct buffer *path);
+/* Returns the state key of a kv record, which is valid until the next call. */
+struct bytes machine_kv_record_path(struct machine_kv *kv, struct bytes key);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
 /* Encodes a stored record in reply format: {value, version, created, changes, lease, ttl_ms}. */
@@ -76,7 +82,6 @@ uint64_t machine_kv_compacted(const struct state *state);
  * unchanged, if the call must run in Lua. */
 struct machine_kv_call {
     struct state *state;
-    /* Writes to keys under a subscribed prefix are handled in Lua. */
     const struct subscriptions *subscriptions;
     uint64_t index; /* entry index; last applied index for a query */
     struct bytes name;
@@ -87,12 +92,21 @@ struct machine_kv_call {
     int64_t cluster_time_ms;
     struct bytes user; /* empty if unrestricted */
 };
+/* What the caller of machine_kv_apply() must know to finish the command. */
+struct machine_kv_effects {
+    /* A subscription covers one of the changes, so they are left in an open transaction. */
+    bool is_subscribed;
+    bool uses_reserve; /* the command has requested the quota reserve */
+};
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
-                      struct buffer *result);
+                      struct buffer *result, struct machine_kv_effects *effects_out);
 /* The part of machine_kv_apply() for "lease_keep" with only the "ids" of live leases. */
 bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
                             struct buffer *result);
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);
+/* The part of machine_kv_query() for "list". */
+bool machine_kv_list(struct machine_kv *kv, const struct machine_kv_call *call,
+                     struct buffer *result);
 
 #endif
