@@ -183,6 +183,10 @@ t.describe("a timeline", function()
     }
     t.eq(ids(events), "a same-node late kind count severity")
     t.eq({ events[1].nodes, events[1].merged_ids }, { { "n1", "n2", "n3" }, { "b", "c" } })
+    local resolved = { kind = "problem_resolved" }
+    events =
+      timeline.build { problem("a", "n3", 1000, resolved), problem("b", "n1", 20000, resolved) }
+    t.eq({ #events, events[1].time_ms }, { 1, 20000 }, "a problem ends with its last resolution")
   end)
 
   t.it("keeps the newest events that fit in one message", function()

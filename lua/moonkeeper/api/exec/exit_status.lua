@@ -7,14 +7,15 @@ local exit_status = {}
 
 --- Returns the description of an exit, with a note if the program has left processes behind.
 ---@param text string
----@param result { leftovers: string? }
+---@param result { code: integer?, leftovers: string? }
 ---@return string
 function exit_status.note_leftovers(text, result)
   if not result.leftovers then
     return text
   end
-  return text
-    .. "; the processes that it left behind were stopped, so run a daemon in the foreground"
+  -- A program that has detached itself exits with 0. Any other code has a cause of its own.
+  local advice = result.code == 0 and ", so run a daemon in the foreground" or ""
+  return text .. "; the processes that it left behind were stopped" .. advice
 end
 
 --- Returns nil after a success.

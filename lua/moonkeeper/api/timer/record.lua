@@ -91,10 +91,11 @@ local function format_remedy(self)
   if not self.retry_wall_ms then
     return nil
   end
+  local app = core.info().app
   return (
-    "See moonkeeper apps logs, and fix the cause. The call is repeated at %s. To repeat it now, "
+    "See moonkeeper apps logs %s, and fix the cause. The call is repeated at %s. To repeat it now, "
     .. "run moonkeeper apps restart %s"
-  ):format(os.date("!%Y-%m-%dT%H:%M:%SZ", self.retry_wall_ms // 1000), core.info().app)
+  ):format(app, os.date("!%Y-%m-%dT%H:%M:%SZ", self.retry_wall_ms // 1000), app)
 end
 
 -- Reports the error for as long as the current task runs. After a failed call, the report must

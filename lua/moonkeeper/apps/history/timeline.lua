@@ -224,7 +224,11 @@ local function is_same_occurrence(event, record)
     and record.time_ms - event.time_ms <= SAME_PROBLEM_MS
 end
 
+-- A problem begins with its first report, and ends with its last resolution.
 local function merge_report(event, record)
+  if event.kind == "problem_resolved" then
+    event.time_ms = record.time_ms
+  end
   table.insert(event.nodes, record.node)
   table.sort(event.nodes)
   event.merged_ids = event.merged_ids or core.array {}
