@@ -8,7 +8,7 @@
 --   moonkeeper status
 --   ip address show dev demo0
 --
--- See scripts/vip.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/service.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the etcd client examples and the migration commands of scripts/etcd.md, with TLS and a user."""
+"""Runs conf/examples/etcd/ and the migration commands of scripts/etcd.md, with TLS and a user."""
 import contextlib
 import os
 import pathlib
@@ -18,7 +18,9 @@ from etcd_grpc import EtcdClient  # noqa: E402
 from postgres import Etcd  # noqa: E402
 from secured import secured_cluster, users  # noqa: E402
 
-PAGE = pathlib.Path(__file__).resolve().parents[2] / "scripts/etcd.md"
+SOURCE = pathlib.Path(__file__).resolve().parents[2]
+PAGE = SOURCE / "scripts/etcd.md"
+EXAMPLES = SOURCE / "conf/examples/etcd"
 GOPATH = pathlib.Path("/usr/share/gocode")
 SYSTEM_PYTHON = "/usr/bin/python3"  # Debian's packages are not installed for other interpreters.
 PREFIX = {"key": b"/app/", "range_end": b"/app0"}
@@ -78,7 +80,7 @@ class Examples(unittest.TestCase):
             [SYSTEM_PYTHON, "-c", "import etcd3"], stderr=subprocess.DEVNULL, check=False
         ).returncode:
             self.skipTest("requires etcd3: apt-get install python3-etcd3")
-        (code,) = code_blocks("Client libraries", "python")
+        code = (EXAMPLES / "register.py").read_text()
         self.assertEqual(
             self.output_of([SYSTEM_PYTHON, "-c", self.localize(code)]),
             re.findall(r"print\(.*# (.*)", code),
@@ -88,7 +90,7 @@ class Examples(unittest.TestCase):
         library = GOPATH / "src/go.etcd.io/etcd"
         if not (shutil.which("go") and library.exists()):
             self.skipTest("requires Go: apt-get install golang-go golang-etcd-server-dev")
-        (code,) = code_blocks("Client libraries", "go")
+        code = (EXAMPLES / "lock.go").read_text()
         code = code if (library / "client/v3").exists() else code.replace("client/v3", "clientv3")
         (self.directory / "main.go").write_text(self.localize(code))
         output = self.output_of(
