@@ -228,7 +228,12 @@ if(NOT CMAKE_CROSSCOMPILING)
                        COMMAND moonkeeper manual roff > moonkeeper.1
                        COMMAND moonkeeper completion bash > moonkeeper.bash
                        COMMAND moonkeeper completion zsh > moonkeeper.zsh)
-    add_custom_target(manual ALL DEPENDS moonkeeper.1 moonkeeper.bash moonkeeper.zsh)
+    set(write_reference ${CMAKE_SOURCE_DIR}/conf/packaging/write_reference.cmake)
+    add_custom_command(OUTPUT reference/metrics.md DEPENDS moonkeeper ${write_reference}
+                       COMMAND ${CMAKE_COMMAND} -Dbinary=$<TARGET_FILE:moonkeeper> -Doutput=reference
+                               -P ${write_reference})
+    add_custom_target(manual ALL DEPENDS moonkeeper.1 moonkeeper.bash moonkeeper.zsh reference/metrics.md)
+    install(DIRECTORY ${CMAKE_BINARY_DIR}/reference DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
     install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)
     install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.bash RENAME moonkeeper
             DESTINATION ${CMAKE_INSTALL_DATADIR}/bash-completion/completions)

@@ -606,7 +606,8 @@ do_fuzz() {
 
 do_docs() {
     install_packages python3 mkdocs python3-pygments
-    tests/docs/manual.py --build build/manual
+    do_build
+    tests/docs/manual.py --build build/manual build/moonkeeper
     log "Open build/manual/index.html. Searching requires a web server:"
     log "    python3 -m http.server --bind 127.0.0.1 --directory build/manual"
 }

@@ -1,4 +1,4 @@
--- leader: runs programs on the leader. See scripts/leader.md for the settings.
+-- leader: runs programs on the leader. See scripts/worker.md for the settings.
 --
 -- The script only starts each program and reports its exit as an error. mk.while_leader does the
 -- rest: it stops the program before another node can lead, restarts it after an error, and moves

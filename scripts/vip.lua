@@ -1,4 +1,4 @@
--- vip: assigns each virtual IP address to one healthy node. See scripts/vip.md for settings and
+-- vip: assigns each virtual IP address to one healthy node. See scripts/service.md for settings and
 -- guarantees.
 --
 -- Each address is a group of bundled:service that has no other parts, and that script's modules do

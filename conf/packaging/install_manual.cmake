@@ -6,7 +6,7 @@ cmake_policy(VERSION 4.4)
 cmake_path(ABSOLUTE_PATH doc_dir BASE_DIRECTORY "${CMAKE_INSTALL_PREFIX}/")
 
 # The bundled scripts and the examples are meant to be copied, so they are installed even without a link.
-set(pending MANUAL.md scripts lua/README.md lua/examples conf/node.lua conf/cluster conf/examples
+set(pending MANUAL.md scripts lua/examples conf/node.lua conf/cluster conf/examples
     conf/integrations conf/packaging/container conf/systemd/needrestart.conf conf/systemd/vip.conf)
 set(visited "")
 while(pending)

@@ -1,4 +1,4 @@
--- The public scripting API, returned by require "moonkeeper". It is documented in lua/REFERENCE.md
+-- The public scripting API, returned by require "moonkeeper". It is documented in lua/reference/
 -- and declared in lua/moonkeeper/meta/moonkeeper.lua.
 local core = require "moonkeeper.core"
 local cluster = require "moonkeeper.api.cluster"

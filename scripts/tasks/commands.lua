@@ -387,7 +387,11 @@ return {
         "wait for the task, at most for an explicit --timeout; fail unless it succeeds",
       },
       { "delay", "TIME", "start no earlier than after this duration" },
-      { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
+      {
+        "at",
+        "TIME",
+        'earliest start in this host\'s time zone, e.g. "2026-03-29 02:30"; Z for UTC',
+      },
       { "idempotency-key", "KEY", "reuse the task of this kind that has this key" },
       { "concurrency-key", "KEY", "run after the earlier tasks of this kind that have this key" },
       { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },

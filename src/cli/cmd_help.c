@@ -21,6 +21,9 @@ static void print_overview(void)
     puts("\n"
          "Global flags:  -e HOST:PORT,...  -o table|json|simple  --timeout TIME\n"
          "Flags can also be set in the environment, e.g. MOONKEEPER_ENDPOINTS.\n"
+         "Most cannot be repeated, so a wrapper should set its defaults there.\n"
+         "A TIME has the unit ms, s, m, h or d. A number without a unit is refused\n"
+         "from 1 to 999, and above that means milliseconds.\n"
          "Run moonkeeper COMMAND --help for details.\n");
     for (size_t i = 0; i < topics_count; i++) {
         printf("moonkeeper help %-11s %s\n", topics[i].name, topics[i].summary);

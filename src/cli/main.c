@@ -75,7 +75,8 @@ const struct cli_subcommand cli_subcommands[] = {
     {DEVELOP, "test", "test FILE|DIR...", "run cluster and script tests", cmd_test},
     {DEVELOP, "bench", "bench", "measure throughput, latency and failover", cmd_bench},
     {HELP, "help", "help [COMMAND|TOPIC]", "show help", cmd_help},
-    {HELP, "manual", "manual roff|markdown", "print the reference of all commands", cmd_lua},
+    {HELP, "manual", "manual roff|markdown [TOPIC]", "print the reference of all commands",
+     cmd_lua},
     {HELP, "completion", "completion bash|zsh", "print a shell completion script", cmd_lua},
     {HELP, "version", "version", "print the version", cmd_version},
 };

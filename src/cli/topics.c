@@ -75,17 +75,20 @@ static void list_method_table(struct topic_rows *rows, const struct node_method 
         }
         char detail[256], help[1024];
         snprintf(detail, sizeof detail, "%s -> %s", m->params, m->reply);
-        snprintf(help, sizeof help, "%s%s. Permission: %s", is_internal ? "Internal: " : "",
-                 m->help, m->permission != NULL ? m->permission : "none");
+        snprintf(help, sizeof help, "%s. Permission: %s", m->help,
+                 m->permission != NULL ? m->permission : "none");
         topic_row(rows, m->name, detail, help);
     }
 }
 
-/* Lists the stable methods first. */
 static void list_methods(struct topic_rows *rows)
 {
     list_method_table(rows, node_methods, false);
     list_method_table(rows, daemon_methods, false);
+}
+
+static void list_internal_methods(struct topic_rows *rows)
+{
     list_method_table(rows, node_methods, true);
     list_method_table(rows, daemon_methods, true);
 }
@@ -160,6 +163,10 @@ const struct topic topics[] = {
 };
 const size_t topics_count = sizeof topics / sizeof topics[0];
 
+/* Not listed anywhere, because only moonkeeper's own CLI, dashboard and nodes may call these. */
+static const struct topic internal_methods = {
+    "internal-methods", "RPC methods that may change in any release", list_internal_methods, NULL};
+
 const struct topic *topic_find(const char *name)
 {
     for (size_t i = 0; i < topics_count; i++) {
@@ -167,7 +174,7 @@ const struct topic *topic_find(const char *name)
             return &topics[i];
         }
     }
-    return NULL;
+    return strcmp(internal_methods.name, name) == 0 ? &internal_methods : NULL;
 }
 
 /* ---- printing ------------------------------------------------------------------------------- */

@@ -1,5 +1,5 @@
 /* moonkeeper help TOPIC: reference text generated from declaration tables. The JSON output is used
- * to build lua/REFERENCE.md. */
+ * to build parts of lua/reference/. */
 #ifndef MK_CLI_TOPICS_H
 #define MK_CLI_TOPICS_H
 

@@ -166,7 +166,8 @@ const struct setting config_schema[] = {
     SETTING(
         "http_names", NAMES, http_names,
         "additional host names for the generated certificate and, without TLS or tokens, for the "
-        "Host header of HTTP requests",
+        "Host header of HTTP requests; the certificate accepts *.example.com, but omits a partial "
+        "wildcard such as db*.example.com",
         .max = 64),
     SETTING("http_proxy", TEXT, http_proxy,
             "proxy for HTTP requests from apps; defaults to the environment variable",
@@ -242,9 +243,10 @@ const struct setting config_schema[] = {
     SETTING("app_console", BOOL, app_console,
             "let administrators evaluate code in this node's apps with `moonkeeper apps console`",
             .def = "true"),
-    SETTING("apps", LIST, apps, "apps to run, each in its own Lua state", .max = CONFIG_APPS_MAX,
-            .settings = app_settings, .count_offset = offsetof(OF, apps_count),
-            .element_size = sizeof(struct config_app), .appends = true),
+    SETTING("apps", LIST, apps, "up to 64 apps to run, each in its own Lua state",
+            .max = CONFIG_APPS_MAX, .settings = app_settings,
+            .count_offset = offsetof(OF, apps_count), .element_size = sizeof(struct config_app),
+            .appends = true),
     END,
 };
 #undef OF

@@ -1,5 +1,5 @@
 /* The script host runs app scripts and their hooks, tasks and timers. This header is its
- * interface to the node; see lua/REFERENCE.md for the Lua API.
+ * interface to the node; see lua/reference/ for the Lua API.
  *
  * A host is a single-threaded object that owns no thread, clock or socket. It is driven through
  * script_host_run() by a worker thread (os/worker.h) or inline by the simulator. The node and the

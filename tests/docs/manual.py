@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Checks the links of all Markdown files, and optionally builds the manual: manual.py [--build DIRECTORY]
+"""Checks the manual, and optionally builds its site: manual.py [--build DIRECTORY BINARY]
 
 MK_MANUAL selects the directory of an installed manual instead of the source tree.
 
 MkDocs 1.4 checks neither anchors nor links to other kinds of files, so the check is done here. The
-navigation of the site is derived from MANUAL.md."""
+navigation of the site is derived from MANUAL.md, and extended by the references that BINARY prints."""
 import json
 import os
 import pathlib
@@ -17,6 +17,18 @@ import tempfile
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 ROOT = pathlib.Path(os.environ.get("MK_MANUAL", SOURCE))
 INDEX = "MANUAL.md"
+PAGES_MAX, WORDS_MAX = 75, 90_000
+# These name the pages of released commits, or the generated pages.
+FILES_WITH_OTHER_PAGES = (
+    "CMakeLists.txt",
+    "conf/packaging/write_reference.cmake",
+    "tests/lib/manual_apps.py",
+    "tests/lint/released_names.py",
+    "tests/real/upgrades/released_*.py",
+)
+MENTION = re.compile(r"([\w./-]*\w\.md)\b(?:#([\w-]+))?")
+# A URL, a Lua field, an option of debhelper and an installed file.
+NOT_A_PAGE = re.compile(r"//|opts[.]md|-X|share/doc/")
 USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/guide/|lua/reference/")
 LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 FUNCTION = re.compile(
@@ -54,39 +66,59 @@ def find_errors(pages):
                 yield f"{page}: cannot find {target}"
             elif anchor and anchor not in anchors.get(target, ()):
                 yield f"{page}: {target} has no heading #{anchor}"
-    listed = {target for index in (INDEX, "lua/REFERENCE.md") for target, _ in list_links(index)}
+    listed = {target for target, _ in list_links(INDEX)}
     for page in pages:
         if USER_PAGES.match(page) and page not in listed:
-            yield f"{page}: add the page to {INDEX} or lua/REFERENCE.md"
+            yield f"{page}: add the page to {INDEX}"
 
 
-def list_entries(page, text):
-    """Converts a Markdown list of links to MkDocs' navigation. The Lua reference is an index itself."""
-    entries = []
-    for title, path in re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", text):
-        target = os.path.join(os.path.dirname(page), path)
-        is_index = target == "lua/REFERENCE.md"
-        entries.append(
-            {
-                title: [{"Overview": target}, *list_entries(target, read_prose(target))]
-                if is_index
-                else target
-            }
-        )
-    return entries
+def list_mentions():
+    """Yields the place, the path and the anchor of each page that another kind of file names."""
+    skipped = [f":!{path}" for path in ("*.md", *FILES_WITH_OTHER_PAGES)]
+    grep = ["git", "grep", "--no-index", "--exclude-standard", "-InF", ".md", "--", *skipped]
+    for line in subprocess.check_output(grep, cwd=ROOT, text=True).splitlines():
+        file, number, text = line.split(":", 2)
+        for path, anchor in MENTION.findall(text):
+            yield f"{file}:{number}", path, anchor
 
 
-def make_navigation():
-    navigation = [{"Contents": INDEX}]
+def find_stale_mentions(pages):
+    """A mention may omit the leading directories."""
+    for place, path, anchor in list_mentions():
+        ending = "/" + re.sub(r"^[./]*", "", path)
+        targets = [page for page in pages if f"/{page}".endswith(ending)]
+        if not targets and not NOT_A_PAGE.match(path):
+            yield f"{place}: cannot find {path}"
+        elif targets and anchor and not any(anchor in list_anchors(page) for page in targets):
+            yield f"{place}: {path} has no heading #{anchor}"
+
+
+def find_excess(pages):
+    words = sum(len((ROOT / page).read_text().split()) for page in pages)
+    if len(pages) > PAGES_MAX or words > WORDS_MAX:
+        yield f"{len(pages)} pages have {words} words; the limits are {PAGES_MAX} and {WORDS_MAX}"
+
+
+def write_references(binary, source):
+    """Adds the generated pages to the source of the site, and returns their navigation entries."""
+    directory = source / "conf/reference"
+    written = set(directory.glob("*.md"))
+    script = SOURCE / "conf/packaging/write_reference.cmake"
+    variables = f"-Dbinary={os.path.abspath(binary)}", f"-Doutput={directory}"
+    subprocess.run(["cmake", *variables, "-P", script], check=True)
+    return [
+        {path.read_text().partition("\n")[0].removeprefix("# "): str(path.relative_to(source))}
+        for path in sorted(set(directory.glob("*.md")) - written)
+    ]
+
+
+def make_navigation(references):
+    sections = {"Contents": INDEX}
     for section in read_prose(INDEX).split("\n## ")[1:]:
-        own, *groups = section.split("\n### ")
-        navigation.append(
-            {
-                section.split("\n")[0]: list_entries(INDEX, own)
-                + [{group.split("\n")[0]: list_entries(INDEX, group)} for group in groups]
-            }
-        )
-    return navigation
+        links = re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", section)
+        sections[section.partition("\n")[0]] = [{title: path} for title, path in links]
+    sections.setdefault("Reference", []).extend(references)
+    return [{title: entries} for title, entries in sections.items() if entries]
 
 
 def indent_list_contents(text):
@@ -120,7 +152,7 @@ def convert_page(page):
     return indent_list_contents(make_function_headings(text))
 
 
-def build(pages, site):
+def build(pages, site, binary):
     with tempfile.TemporaryDirectory() as directory:
         source = pathlib.Path(directory, "source")
         for path in {*pages, *(target for page in pages for target, _ in list_links(page))}:
@@ -136,7 +168,7 @@ def build(pages, site):
                     "site_name": "moonkeeper",
                     "docs_dir": str(source),
                     "site_dir": os.path.abspath(site),
-                    "nav": make_navigation(),
+                    "nav": make_navigation(write_references(binary, source)),
                     "use_directory_urls": False,
                     "theme": {
                         "name": None,
@@ -158,7 +190,7 @@ def build(pages, site):
 
 
 def main():
-    if len(sys.argv) != 1 and (len(sys.argv) != 3 or sys.argv[1] != "--build"):
+    if len(sys.argv) != 1 and (len(sys.argv) != 4 or sys.argv[1] != "--build"):
         sys.exit(__doc__.splitlines()[0])
     pages = sorted(
         str(path.relative_to(ROOT))
@@ -170,7 +202,9 @@ def main():
         if "node_modules" not in path.parts
     )
     errors = list(find_errors(pages))
-    sys.exit("\n".join(errors) or (build(pages, sys.argv[2]) if sys.argv[1:] else 0))
+    if ROOT == SOURCE:
+        errors += [*find_stale_mentions(pages), *find_excess(pages)]
+    sys.exit("\n".join(errors) or (build(pages, *sys.argv[2:]) if sys.argv[1:] else 0))
 
 
 if __name__ == "__main__":

@@ -6,11 +6,10 @@ Generated text is enclosed in "<!-- KIND: NAME -->" and "<!-- end -->". KIND sel
     functions   a section of lua/moonkeeper/meta/moonkeeper.lua
     scenarios   a section of lua/moonkeeper/meta/test.lua
     topic       the output of `moonkeeper help NAME`
-    metrics     the metrics declared in a C file
     commands    the commands and queries of a built-in state machine
 
-Also generates conf/reference/COMMANDS.md, the declarations of the events and of moonkeeper.core for the Lua
-language server, and the signatures that `moonkeeper lint` checks.
+A marker may be in any page of lua/reference/. Also generates the declarations of the events and of
+moonkeeper.core for the Lua language server, and the signatures that `moonkeeper lint` checks.
 
 With --check, fails if a page is out of date instead of rewriting it."""
 import glob
@@ -23,11 +22,7 @@ import textwrap
 
 WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
-PAGES = [
-    *sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)),
-    os.path.join("conf", "reference", "REFERENCE.md"),
-]
-COMMANDS = os.path.join(ROOT, "conf", "reference", "COMMANDS.md")
+PAGES = sorted(glob.glob("lua/reference/*.md", root_dir=ROOT))
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 TEST_DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "test.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")
@@ -408,16 +403,6 @@ def read(path):
         return f.read()
 
 
-def metrics(path):
-    """Extracts metrics from calls such as gauge(m, "name", "help", ...)."""
-    with open(os.path.join(ROOT, path)) as f:
-        source = re.sub(r'"\s+"', "", f.read())
-    lines = []
-    for name, words in re.findall(r'\(m, (?:hooks, |apps, )?"(\w+)",[^"(]*"([^"]+)"', source):
-        lines.append(item(name if name.startswith("process_") else "moonkeeper_" + name, "", words))
-    return "\n".join(lines)
-
-
 def commands(name):
     """Documents a state machine's apply and query tables from the comments on their functions."""
     with open(os.path.join(ROOT, "lua", "moonkeeper", "machines", name + ".sm.lua")) as f:
@@ -458,8 +443,6 @@ def main():
             text = event_table(binary)
         elif kind == "topic":
             text = topic(binary, name)
-        elif kind == "metrics":
-            text = metrics(name)
         elif kind == "commands":
             text = commands(name)
         else:
@@ -477,11 +460,10 @@ def main():
         CORE: core_declarations(),
         SIGNATURES: signatures(classes, functions, events),
     }
-    outputs[COMMANDS] = subprocess.check_output([binary, "manual", "markdown"], text=True)
     for page in PAGES:
         path = os.path.join(ROOT, page)
         outputs[path] = re.sub(
-            r"<!-- (functions|scenarios|topic|metrics|commands): (.+?) -->.*?<!-- end -->",
+            r"<!-- (functions|scenarios|topic|commands): (.+?) -->.*?<!-- end -->",
             fill,
             read(path),
             flags=re.DOTALL,

@@ -16,7 +16,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from browser import Browser  # noqa: E402
 from cluster import wait_until  # noqa: E402
-from command import main  # noqa: E402
+from command import BINARY, main  # noqa: E402
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 TIMEOUT = 60
@@ -42,7 +42,7 @@ class Site(unittest.TestCase):
         cls.site = pathlib.Path(
             cls.enterClassContext(tempfile.TemporaryDirectory(prefix="moonkeeper-"))
         )
-        subprocess.run([ROOT / "tests/docs/manual.py", "--build", cls.site], check=True)
+        subprocess.run([ROOT / "tests/docs/manual.py", "--build", cls.site, BINARY], check=True)
         server = cls.enterClassContext(
             http.server.ThreadingHTTPServer(
                 ("127.0.0.1", 0), functools.partial(QuietHandler, directory=cls.site)
@@ -111,7 +111,7 @@ class Site(unittest.TestCase):
             self.assertEqual(text.count(f'id="{name}"'), 1, name)
 
     def test_tables_have_borders_and_code_has_colors(self):
-        self.show("lua/guide/one-node.html")
+        self.show("lua/guide/at-a-glance.html")
         self.assertEqual(self.style("td", "borderBottomStyle"), "solid")
         self.assertEqual(
             len(
@@ -124,7 +124,7 @@ class Site(unittest.TestCase):
         )
 
     def test_wide_tables_and_code_do_not_widen_the_page(self):
-        for page in "index.html", "conf/reference/REFERENCE.html", "lua/reference/kv.html":
+        for page in "index.html", "conf/reference/config.html", "lua/reference/kv.html":
             self.show(page, WIDTHS[1])
             self.assertEqual(
                 self.browser.evaluate("document.documentElement.scrollWidth"), WIDTHS[1], page
@@ -156,8 +156,8 @@ class Site(unittest.TestCase):
             "service discovery": "lua/guide/recipes.html",
             "job dependency": "lua/guide/recipes.html",
             "Slack": "scripts/notify.html",
-            "CI": "conf/guide/ci.html",
-            "staging": "conf/guide/ci.html",
+            "CI": "conf/guide/apps.html",
+            "staging": "conf/guide/apps.html",
         }.items():
             with self.subTest(query):
                 self.search(query)

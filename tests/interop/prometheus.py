@@ -57,15 +57,18 @@ class Prometheus(unittest.TestCase):
         self.assertEqual(
             re.findall(r"- alertname: (\w+)", (CONF / "alerts_test.yml").read_text()), alerts
         )
-        self.assertEqual(re.findall(r"(?m)^## (\w+)$", (CONF / "README.md").read_text()), alerts)
+        runbook = (CONF.parent / "README.md").read_text()
+        self.assertEqual(re.findall(r"(?m)^### (Moonkeeper\w+)$", runbook), alerts)
         self.assertEqual(
             re.findall(r"runbook: \S+#(\w+)", RULES), [alert.lower() for alert in alerts]
         )
 
     def test_rules_use_declared_problem_codes(self):
-        declared = (ROOT / "conf/reference/REFERENCE.md").read_text()
+        declared = [
+            row[0] for row in json.loads(moonkeeper("help", "problems", "-o", "json").stdout)
+        ]
         for code in "|".join(re.findall(r'code[=!~]+"([^"]+)"', RULES)).split("|"):
-            self.assertIn(f"- `{code}`", declared)
+            self.assertIn(code, declared)
 
     def test_metrics_are_valid_and_include_those_that_the_rules_use(self):
         cluster = Cluster(BINARY)

@@ -3,8 +3,9 @@ add_test(NAME lint/reference COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/docs/refe
 add_test(NAME lint/scenario_api COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/scenario_api.py $<TARGET_FILE:moonkeeper>)
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/dependencies COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/dependencies.py)
-add_test(NAME lint/released_names COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/test_released_names.py)
-add_test(NAME lint/variables COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/variables.py)
+add_test(NAME lint/released_names COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/released_names.py $<TARGET_FILE:moonkeeper>)
+add_test(NAME lint/test_released_names COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/test_released_names.py)
+add_test(NAME lint/variables COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/variables.py $<TARGET_FILE:moonkeeper>)
 add_test(NAME lint/call_layers COMMAND_EXPAND_LISTS
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/call_layers.py $<TARGET_OBJECTS:mk_node>
                  "$<FILTER:$<TARGET_OBJECTS:mk_script>,INCLUDE,/src/script/>")

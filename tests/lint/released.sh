@@ -51,5 +51,4 @@ while read -r release commit; do
         fail "cannot find commit $commit of release $release; run git fetch --unshallow"
     fi
 done <tests/releases.txt
-tests/lint/released_names.py || bad=1
 exit "$bad"

@@ -2,29 +2,40 @@
 """Checks that each documented name of the newest release still exists, or that the changelog names
 it in a later section.
 
-Most names come from the generated references and the declarations of the Lua API, which other tests
-compare with the binary. Each name includes its owner, so a flag of one subcommand does not stand in
-for that of another. tests/real/upgrades/released_settings.py covers the settings of the bundled scripts."""
+Usage: released_names.py BINARY [--save]
+
+The names come from the binary's help, the declarations of the Lua API, and the pages. Each name
+includes its owner, so a flag of one subcommand does not stand in for that of another.
+tests/real/upgrades/released_settings.py covers the settings of the bundled scripts.
+
+Git has all of these for a release, except for the help. Therefore, run --save with the binary of
+each release that is added to tests/releases.txt."""
 import collections
+import json
 import os
 import pathlib
 import re
 import subprocess
 import sys
+import tempfile
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "docs"))
-from reference import ROOT, take_type  # noqa: E402
+from reference import ROOT, take_type, topic_rows  # noqa: E402
 
 # The exceptions in COMPATIBILITY.md.
 UNSTABLE = r"mk\.unstable|/dashboard/"
 # The prefix of the name of an internal RPC method.
 INTERNAL = "internal "
 WORD = r"[\w-]+|[*/!<=>]"
+# The first line is the release.
+SAVED_NAMES = pathlib.Path(ROOT, "tests/released_names.txt")
+# Releases up to 0.11 have their help in these pages instead.
 COMMANDS_PAGE = "conf/reference/COMMANDS.md"
 REFERENCE_PAGE = "conf/reference/REFERENCE.md"
 # tests/real/cli/automation.py compares the documented fields with the output.
-JSON_PAGES = ["conf/reference/JSON.md", "scripts/cron.md"]
+JSON_PAGE = "conf/reference/JSON.md"
+USER_PAGES = ["conf/guide", "conf/reference", "lua/reference", "scripts/*.md"]
 
 
 def read_files(commit, *paths):
@@ -83,9 +94,7 @@ def list_json_fields(text):
 
 
 def list_current_json_fields():
-    return set(
-        list_json_fields("".join(pathlib.Path(ROOT, page).read_text() for page in JSON_PAGES))
-    )
+    return set(list_json_fields(pathlib.Path(ROOT, JSON_PAGE).read_text()))
 
 
 def list_type_parts(annotation):
@@ -133,29 +142,51 @@ def list_declarations(text):
 
 
 SOURCES = {
-    list_commands: [COMMANDS_PAGE],
-    list_variables: [COMMANDS_PAGE, REFERENCE_PAGE, "lua/reference", "scripts/*.md"],
-    list_items: [REFERENCE_PAGE, "lua/reference"],
+    list_variables: USER_PAGES,
+    list_items: ["lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
-    list_json_fields: JSON_PAGES,
+    list_json_fields: [JSON_PAGE, "scripts/*.md"],
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
 }
+HELP_PAGES = {list_commands: [COMMANDS_PAGE], list_items: [REFERENCE_PAGE]}
 
 
-def list_names(commit):
+def list_names(commit, sources):
     names = set()
-    for parse, paths in SOURCES.items():
+    for parse, paths in sources.items():
         found = set(parse(read_files(commit, *paths)))
         assert found, f"{parse.__name__} no longer understands {paths[0]}"
         names |= found
     return {name for name in names if not re.search(UNSTABLE, name)}
 
 
+def list_help_names(binary):
+    """Returns the names in the generated references, and the internal methods."""
+    with tempfile.TemporaryDirectory() as output:
+        script = os.path.join(ROOT, "conf/packaging/write_reference.cmake")
+        command = ["cmake", f"-Dbinary={binary}", f"-Doutput={output}", "-P", script]
+        subprocess.run(command, check=True)
+        pages = {path.stem: path.read_text() for path in pathlib.Path(output).iterdir()}
+    names = {*list_variables("".join(pages.values())), *list_commands(pages.pop("commands"))}
+    for topic, text in pages.items():
+        names |= {f"{name} ({topic})" for name in re.findall(r"(?m)^- `([^`]+)`", text)}
+    names |= {f"{INTERNAL}{row[0]} (methods)" for row in topic_rows(binary, "internal-methods")}
+    return {name for name in names if not re.search(UNSTABLE, name)}
+
+
+def list_released_help_names(release, commit):
+    if subprocess.check_output(["git", "ls-tree", commit, "--", COMMANDS_PAGE], cwd=ROOT):
+        return list_names(commit, HELP_PAGES)
+    lines = SAVED_NAMES.read_text().splitlines() if SAVED_NAMES.exists() else []
+    if lines[:1] != [release]:
+        sys.exit(f"run tests/lint/released_names.py BINARY --save with the binary of {release}")
+    return set(lines[1:])
+
+
 def list_new_entries(changelog, release):
     """Returns the words in backticks of each paragraph, list item and table row that precedes the
-    section of a release."""
+    section of a release, if the changelog still has one."""
     parts = re.split(rf"(?m)^## {re.escape(release)}\b", changelog)
-    assert len(parts) == 2, f"the changelog must have one section for {release}"
     return [
         set(re.findall(WORD, " ".join(re.findall(r"`([^`]*)`", entry))))
         for entry in re.split(r"\n(?=\n|\|| *(?:-|\d+\.) )", parts[0])
@@ -212,9 +243,18 @@ def describe_unannounced(release, released, current):
 
 
 def main():
+    if len(sys.argv) < 2 or sys.argv[2:] not in ([], ["--save"]):
+        sys.exit("usage: released_names.py BINARY [--save]")
+    binary = os.path.abspath(sys.argv[1])
+    help_names = list_help_names(binary)
+    if sys.argv[2:]:
+        version = json.loads(subprocess.check_output([binary, "version", "-o", "json"]))["version"]
+        SAVED_NAMES.write_text("\n".join([version, *sorted(help_names)]) + "\n")
+        return
     releases = re.findall(r"(?m)^([\d.]+) (\w+)", read_files(None, "tests/releases.txt"))
     release, commit = releases[-1]
-    sys.exit(describe_unannounced(release, list_names(commit), list_names(None)))
+    released = list_names(commit, SOURCES) | list_released_help_names(release, commit)
+    sys.exit(describe_unannounced(release, released, list_names(None, SOURCES) | help_names))
 
 
 if __name__ == "__main__":

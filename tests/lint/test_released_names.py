@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """Tests which entries of the changelog let released_names.py accept the removal of a name."""
-import pathlib
 import sys
 import unittest
 
 sys.dont_write_bytecode = True
-from released_names import ROOT, find_unannounced, list_items, list_new_entries  # noqa: E402
+from released_names import find_unannounced, list_items, list_new_entries  # noqa: E402
 
 CHANGELOG = """# Changelog
 
@@ -17,6 +16,13 @@ CHANGELOG = """# Changelog
 
 - `kv get`, `tasks --prefix`, `query`
 """
+RELEASED_METHODS = """<!-- topic: methods -->
+
+- `propose` (machine, command -> the command result): Execute a state machine command.
+- `app_check` (name -> {}):
+  Internal: check an app.
+
+<!-- end -->"""
 
 
 def find(entries, released, current=()):
@@ -66,7 +72,7 @@ class Removals(unittest.TestCase):
         self.assertEqual(find("", [internal]), [internal])
 
     def test_marks_of_the_generated_reference_are_understood(self):
-        names = set(list_items(pathlib.Path(ROOT, "conf/reference/REFERENCE.md").read_text()))
+        names = set(list_items(RELEASED_METHODS))
         self.assertIn("propose (methods)", names)
         self.assertIn("internal app_check (methods)", names)
 

@@ -1,10 +1,13 @@
 #!/usr/bin/env python3
 """Checks that no variable that moonkeeper gives to programs acts as a flag with another meaning.
 
+Usage: variables.py BINARY
+
 Flags are read from the environment without being named in the source. A variable that the source does
 name, and that matches a flag, must therefore be listed here or in flags_without_variable."""
 import pathlib
 import re
+import subprocess
 import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -22,7 +25,7 @@ def list_variables():
 
 
 def main():
-    commands = (ROOT / "conf/reference/COMMANDS.md").read_text()
+    commands = subprocess.check_output([sys.argv[1], "manual", "markdown"], text=True)
     flags = set(re.findall(r"(?m)^- `(?:-\w, )?--([\w-]+) ", commands))
     parser = (ROOT / "src/cli/args.c").read_text()
     table = re.search(r"flags_without_variable\[\] = \{([^}]*)", parser)[1]

@@ -95,7 +95,8 @@ static int core_subcommands(lua_State *L)
     return 1;
 }
 
-/* topics() -> array of { name, summary, rows }. A row is { name, detail, description }. */
+/* topics() -> array of { name, summary, legend?, rows }. A row is
+ * { name, detail, description }. */
 static int core_topics(lua_State *L)
 {
     struct buffer *rows = value_buffer_push(L);
@@ -104,6 +105,9 @@ static int core_topics(lua_State *L)
         lua_newtable(L);
         bindings_set_text(L, "name", topics[i].name);
         bindings_set_text(L, "summary", topics[i].summary);
+        if (topics[i].legend != NULL) {
+            bindings_set_text(L, "legend", topics[i].legend);
+        }
         buffer_close(rows);
         topic_encode(&topics[i], rows);
         bindings_push_decoded(L, buffer_bytes(rows));

@@ -96,9 +96,9 @@ JOBS = """return { name = "jobs", version = 1, init = function(st) st.n = 0 end,
   query = { count = function(st) return st.n end } }"""
 
 
-def required_permissions(topic):
-    """Returns {name: required permission} from a help topic."""
-    rows = json.loads(moonkeeper("help", topic, "-o", "json").stdout)
+def required_permissions(*topics):
+    """Returns {name: required permission} from help topics."""
+    rows = [row for t in topics for row in json.loads(moonkeeper("help", t, "-o", "json").stdout)]
     return {name: re.search(r"Permission: (\w+)$", text).group(1) for name, _, text in rows}
 
 
@@ -190,7 +190,7 @@ class Tokens(unittest.TestCase):
         return connection.getresponse()
 
     def test_each_method_requires_its_permission(self):
-        for method, needed in required_permissions("methods").items():
+        for method, needed in required_permissions("methods", "internal-methods").items():
             if needed == "none":
                 self.assertIn(method, ("login", "members_join"))  # These verify a token themselves.
                 continue
@@ -217,7 +217,7 @@ class Tokens(unittest.TestCase):
                     )
 
     def test_dashboard_reads_require_their_own_permissions(self):
-        needed = required_permissions("methods")
+        needed = required_permissions("methods", "internal-methods")
         tokens = {
             permission: add_user(self.owner, f"viewer{i}", *{"observe", permission})
             for i, permission in enumerate(PERMISSIONS)

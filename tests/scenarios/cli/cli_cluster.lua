@@ -971,7 +971,8 @@ end)
 
 t.it("manual escapes text and preserves indented lines", function()
   local cli = new_cli_with_declarations()
-  cli:run("manual roff", "manual markdown", "manual html")
+  cli:run("manual roff", "manual markdown", "manual markdown errors", "manual html")
+  cli:run("manual markdown eror", "manual roff errors")
   local text = table.concat(cli.out.parts)
   for _, expected in ipairs {
     ".PP\nReads <KEY>\n\\&.in *one* step:\n.PP\n.RS 2\n.nf\n  kv get a\\eb\n.fi\n.RE\n.PP\nDone.\n",
@@ -979,7 +980,10 @@ t.it("manual escapes text and preserves indented lines", function()
     ".TP\n\\fBio  8\\fR\ndisk\n.TP\n\\fBok\\fR\nnone\n",
     "- `kv get`: read\n\n#### kv get\n",
     "Reads &lt;KEY> .in \\*one\\* step:\n\n```text\n  kv get a\\b\n```\n\nDone.\n",
+    "# Codes\n\nmoonkeeper help errors: codes\n\n- `io` (8): disk\n- `ok`: none\n",
     'unsupported format "html"',
+    'unknown topic "eror"',
+    "a topic requires the format markdown",
   } do
     t.ok(text:find(expected, 1, true), expected)
   end

@@ -132,7 +132,7 @@ return {
   about = "Reread the contacted node's configuration file and reload its apps, like SIGHUP. Deployed "
     .. "apps read their secrets again. If an app "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
-    .. "in progress. See lua/reference/reloading.md for the state that is preserved across a reload.",
+    .. "in progress. See lua/reference/scripts.md for the state that is preserved across a reload.",
   flags = {
     { "all", false, "reload every node, one at a time, and stop at the first failure", "a" },
     { "force", false, "also restart apps whose code is unchanged" },
