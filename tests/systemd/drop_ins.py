@@ -76,12 +76,12 @@ def install(host):
     host.install()
     web_service.install(host)
     host.write("/opt/report", REPORT, mode="755")
-    # The drop-ins of conf/systemd/hardening.conf, conf/guide/maintenance.md and conf/guide/overload.md.
+    # The drop-ins of conf/systemd/hardening.conf, and of maintenance.md and other-users.md.
     host.write(
         f"{DROP_INS}/override.conf",
         f"[Unit]\nAfter=systemd-user-sessions.service\n[Service]\nReadWritePaths={SHARED} /srv/moonkeeper\n",
     )
-    page = (SOURCE / "conf/guide/overload.md").read_text()
+    page = (SOURCE / "conf/guide/other-users.md").read_text()
     limits = re.search(r"(?m)^    \[Service\]\n(    .+\n)+", page)[0]
     host.write(
         "/etc/systemd/system/moonkeeper-runner@batch.service.d/override.conf",

@@ -1,5 +1,16 @@
 #!/usr/bin/env python3
-"""Tests exclusive work on a host whose memory, CPU or processes a cron job exhausts."""
+"""Tests exclusive work on a host whose memory, CPU or processes a cron job exhausts.
+
+Three hosts create a cluster, and `n1` then moves into a guest with one CPU, 256 MiB of memory,
+no swap and a throttled disk. Before each run, the guest takes over a leader program, a worker, a
+worker of a runner and a command of `moonkeeper lock`. A cron job then exhausts one resource. The
+tests of overlap use short leases. The tests of interruption use an election timeout of 3 s and
+longer leases, because emulation alone can stall the node for a second.
+
+A guest that waits for a CPU loses its leases, so QEMU runs at a raised priority. After changing
+the suite, check that it still finds the overlap in release 0.6.0:
+
+  MK_PACKAGE=/path/to/0.6.0.deb tests/vm/pressure.py build/moonkeeper -f -k without_memory"""
 import contextlib
 import os
 import pathlib
@@ -58,7 +69,7 @@ return { jobs = {
   job("processes", "processes"), job("limited-processes", "processes", "batch"),
   job("cpu", "cpu"), job("hold", "hold"),
 } }"""
-# The settings that conf/guide/overload.md recommends, scaled to the guest.
+# The settings that conf/guide/other-users.md recommends, scaled to the guest.
 LIMITS = "[Service]\nMemoryMax=64M\nMemorySwapMax=0\nTasksMax=100\n"
 
 

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Runs the pipeline of conf/guide/ci.md against two clusters, and tests the detection of drift."""
+"""Runs the pipeline in conf/examples/ci against two clusters, and tests the detection of drift."""
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -46,11 +45,10 @@ class Pipeline(unittest.TestCase):
     def cli(self, arguments, code=0):
         return self.sh(f"moonkeeper {arguments} --token-file production.token", code)
 
-    def test_the_guide_checks_promotes_and_detects_drift(self):
+    def test_the_pipeline_checks_promotes_and_detects_drift(self):
         self.start("staging")
-        page = (SOURCE / "conf/guide/ci.md").read_text()
-        for name, text in re.findall(r"```\w+\n(?:--|#) (\S+)\n(.*?)```", page, re.S):
-            self.write(name, text.replace("--trial 30s", "--trial 100ms"))
+        for path in (SOURCE / "conf/examples/ci").iterdir():
+            self.write(path.name, path.read_text().replace("--trial 30s", "--trial 100ms"))
         self.write("git", "#!/bin/sh\necho 1a2b3c Send the report")
         self.sh("sh check.sh && sh deploy.sh && sh drift.sh")
         self.assertRegex(self.cli("apps history cron"), "current .* ci .* 1a2b3c Send the report")

@@ -46,7 +46,7 @@ from secured import (
 )  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 60))
-# See "Resource limits" in SECURITY.md. The last terms are for bundled:etcd and for handshakes.
+# See "State quota" in conf/guide/limits.md. The last terms are for bundled:etcd and handshakes.
 MEMORY_MAX_MIB = 3 * 64 + 280 + 128 + 50
 DISK_MAX_MIB = 1024  # See "Disk usage".
 LEASE_SECONDS = 10

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of conf/guide/rotation.md, and changes the names of a host. Requires root."""
+"""Runs the rotations of conf/guide/users.md, and changes the names of a host. Requires root."""
 import concurrent.futures
 import contextlib
 import itertools
@@ -23,8 +23,8 @@ from growing_file import complete_lines  # noqa: E402
 from hosts import HTTP, Hosts, in_namespaces, wait_until  # noqa: E402
 from joined_cluster import find_token  # noqa: E402
 
-PAGE = pathlib.Path(__file__).parent / "../../../conf/guide/rotation.md"
-REACTING = PAGE.parents[2] / "lua/guide/reacting.md"
+PAGE = pathlib.Path(__file__).parent / "../../../conf/guide/users.md"
+AUDIT = PAGE.parents[2] / "lua/examples/audit/audit.lua"
 CURL = "curl -fsS --max-time 10 --noproxy '*'"
 WARNING = "the token lists a former member"
 
@@ -126,8 +126,7 @@ class Guide(HostsTest):
         wait_until(try_nodes, TIMEOUT, "a write over HTTPS")
 
     def deploy_audit(self, host):
-        script = re.search(r"(?s)```lua\n(-- audit\.lua\n.*?)```", REACTING.read_text())[1]
-        (self.directory / "audit.lua").write_text(script)
+        (self.directory / "audit.lua").write_text(AUDIT.read_text())
         self.shell("moonkeeper apps deploy audit audit.lua --trial 0", host)
 
     def list_unaudited(self, host, indexes):
