@@ -83,7 +83,7 @@ list(TRANSFORM real_unit_tests PREPEND unit/)
 set_tests_properties(${real_unit_tests} PROPERTIES LABELS real)
 
 if(CMAKE_CROSSCOMPILING)
-    # These tests start a guardian or a supervisor, which qemu-user cannot run. See arm64/README.md.
+    # These tests start a guardian or a supervisor, which qemu-user cannot run.
     list(APPEND unsupported_tests unit/guardian/test_crashes unit/guardian/test_guardian unit/os/test_processes
                                   unit/os/test_runner unit/os/test_supervisor unit/script/test_host_exec)
     # An emulator needs more than the usual CPU time limit of this test to load the Lua library.

@@ -1,6 +1,9 @@
 /* Permissions and audit records for the commands and queries of
  * lua/moonkeeper/machines/jobs.sm.lua. Only the node that receives a request checks it, so these
- * rules do not affect how an entry is applied. */
+ * rules do not affect how an entry is applied.
+ *
+ * Access is denied by default: a new operation is available only to administrators until it is
+ * added here. */
 #include "auth/actions.h"
 #include "auth/internal.h"
 #include "wire/extent.h"

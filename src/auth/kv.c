@@ -1,6 +1,9 @@
 /* Permission checks for kv commands and queries, which are defined in
  * lua/moonkeeper/machines/kv.sm.lua. Every node repeats them for a committed command (see
- * users_check_protected()), so a new rule or argument must depend on the cluster version. */
+ * users_check_protected()), so a new rule or argument must depend on the cluster version.
+ *
+ * Access is denied by default: a new command or argument is available only to administrators
+ * until it is added here. */
 #include <string.h>
 
 #include "auth/internal.h"

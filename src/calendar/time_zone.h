@@ -1,6 +1,8 @@
 /* Time zones parsed from caller-supplied TZif data (RFC 8536, versions 1 to 4).
  *
- * A zone is a single block without pointers, so it can be moved or copied. */
+ * A zone is a single block without pointers, so it can be moved or copied.
+ *
+ * Nothing in this directory reads a clock or a file, which keeps simulations deterministic. */
 #ifndef MK_CALENDAR_TIME_ZONE_H
 #define MK_CALENDAR_TIME_ZONE_H
 

@@ -3,7 +3,10 @@
  * anywhere after their invocation.
  *
  * Results are exact, but the problem is NP-complete, so the search gives up at configurable
- * limits. */
+ * limits.
+ *
+ * The limits are deterministic. They can be reached when many clients both append to and
+ * overwrite one key, or write repeated values with unknown outcomes. */
 #ifndef MK_CHECKER_LINEARIZABILITY_H
 #define MK_CHECKER_LINEARIZABILITY_H
 

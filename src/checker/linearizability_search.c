@@ -8,7 +8,10 @@
  * - An unknown operation is placed only if it affects the next operation.
  * - A configuration is skipped if one with a subset of its unknown operations was visited.
  * - An unobservable write and its reads between two dead states need no alternatives.
- * - The model merges indistinguishable states and detects dead ends. */
+ * - The model merges indistinguishable states and detects dead ends.
+ *
+ * Update the correctness argument of a rule together with the rule. test_linearizability_exact.c
+ * compares the checker with an exhaustive search. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -2,7 +2,9 @@
  *
  * Each test runs as a task in its own script host (script/script.h). Its cluster operations are
  * requests that the driver maps to a target (target.h). The driver advances time only while all of
- * the test's tasks are blocked. */
+ * the test's tasks are blocked.
+ *
+ * Invariant violations and crashes are detected outside Lua, so pcall cannot suppress them. */
 #ifndef MK_SCENARIO_SCENARIO_H
 #define MK_SCENARIO_SCENARIO_H
 

@@ -1,5 +1,8 @@
 /* The search for fault schedules that make a test fail (c:explore). The strategy is written in Lua,
- * in lua/moonkeeper/test/explore/. This module executes the runs that it requests. */
+ * in lua/moonkeeper/test/explore/. This module executes the runs that it requests.
+ *
+ * A fault names the nth occurrence of a call at a source line, counted from the start of the
+ * interval. It therefore keeps its meaning when the minimizer removes other faults. */
 #ifndef MK_SCENARIO_SEARCH_H
 #define MK_SCENARIO_SEARCH_H
 

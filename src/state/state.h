@@ -9,7 +9,11 @@
  * may point into the same state.
  *
  * Except for state_free() and state_check(), operations take logarithmic time in the size of the
- * state, plus the time to copy and hash the value. */
+ * state, plus the time to copy and hash the value.
+ *
+ * An undo journal owns the records that a transaction replaces. Commit releases them, and
+ * rollback restores them in reverse order. The hash detects accidental divergence, but is not
+ * collision-resistant against an attacker. */
 #ifndef MK_STATE_STATE_H
 #define MK_STATE_STATE_H
 

@@ -1,7 +1,12 @@
 #!/bin/sh
-# Checks that state machines behave identically on several platforms. See README.md.
+# Checks that state machines behave identically on several platforms. See ../README.md.
 #
 #   run.sh [SEEDS [RELEASE/ARCHITECTURE...]]
+#
+# Unpacks the Lua and C libraries of each platform into build-conformance/, builds
+# test_conformance against them, and compares the effects of corpus.lua and of 2 * SEEDS random
+# programs (default: 500 seeds). Requires an x86-64 Debian host with CMake 4.4, clang-22,
+# gcc-aarch64-linux-gnu and qemu-user.
 set -eu
 cd "$(dirname "$0")/../.."
 seeds=${1:-500}

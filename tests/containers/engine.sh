@@ -1,5 +1,11 @@
 #!/bin/bash
 # Provides a container engine that needs no registry and leaves the machine's own engine alone.
+#
+# It runs a command in private namespaces, where `docker` stands for Podman and `docker compose`
+# for the docker-compose in PATH. Only run.sh rebuilds the image.
+#
+#   tests/containers/engine.sh tests/containers/pods.py build/moonkeeper -k killed
+#   tests/containers/engine.sh bash
 set -euo pipefail
 self=$(realpath "$0")
 source=${self%/tests/*}

@@ -1,7 +1,29 @@
 #!/usr/bin/env python3
 """Runs the bundled apps and their clients on three systemd hosts under random faults.
 
-See README.md in this directory. Requires root."""
+It has the requirements and variables of lib/systemd_hosts.py, including root.
+
+Each round injects every fault in faults.py once, in random order. The node on one host is never
+restarted, so that resource leaks have time to become visible. The seed determines the sequence
+of faults, but not the timing of the processes. The run stops at the first violation of these
+checks:
+
+- Data. No acknowledged write is lost or applied twice, and no read is stale. A watch and a
+  durable subscription deliver every write in order.
+- Leases. Each of 1,000 etcd leases lasts for its TTL after its last acknowledged renewal. An
+  abandoned lease expires within a minute, not counting outages.
+- Exclusivity. Cron runs neither overlap nor repeat, and use the right account. The service and
+  the virtual IP address have at most one holder, and a drained node has no work. Shared file
+  locks, the mount tables and ARP probes provide the evidence.
+- Availability. Every service makes progress during a long fault that leaves a quorum, and within
+  three minutes after any fault. No node or runner crashes by itself. A short loss of the carrier
+  does not stop the service.
+- Reporting. `status` reports every outage of 15 seconds, and names a host that is off or that
+  fails the service.
+- Deployments. A working version is accepted, and a broken version is rolled back.
+- Backups. Each scheduled backup passes `backup --verify`, and backups continue after the faults.
+- Resources. Each node uses less than 256 MiB. In a run of at least 30 minutes, memory, file
+  descriptors and disk usage level off."""
 import argparse
 import collections
 import os

@@ -1,6 +1,28 @@
 """Runs a cluster of real nodes on loopback for tests and benchmarks.
 
-All waits poll for a condition with a deadline instead of sleeping for a fixed time."""
+All waits poll for a condition with a deadline instead of sleeping for a fixed time.
+
+`with Cluster(...)` returns a settled cluster: all nodes follow one leader, have applied its log
+and have started their scripts. The election timeout is ten seconds, so only the test changes the
+leader. After `kill()`, a node stays down until `start()`, and so does a node that crashes by
+itself. A test with other needs uses these options:
+
+  election_ms=SHORT_ELECTION_MS  An election timeout must expire, or a node whose guardian has
+                                 restarted must vote.
+  election_ms=LEASE_ELECTION_MS  A leader's lease must expire while a program runs.
+  auto_restart=True              The guardian must restart a crashed node.
+  settle=False                   The cluster cannot settle.
+  ProductionCluster              The behavior of production, as for a benchmark.
+
+- Use `wait_until` to poll for a condition. Do not sleep for a fixed time, and do not retry a
+  check.
+- Call `wait_settled` after a restart. `wait_leader` shows only that one node has won an
+  election.
+- When checking logs or past events, ignore the terms before the one in which the cluster
+  settled.
+- A follower applies an entry later than the node that acknowledged it. Call `wait_applied`
+  before using a new token or a local read on another node.
+- To show that an operation does not wait for a timeout, make that timeout longer than the test."""
 import http.client
 import os
 import random

@@ -1,7 +1,24 @@
-"""Boots Debian hosts with systemd as PID 1 on a private network. See tests/systemd/README.md.
+"""Boots Debian hosts with systemd as PID 1 on a private network.
 
 The test runs in its own namespaces, and the disks of the hosts are overlays in memory, so processes,
-mounts and files disappear with the test. Only the cgroups need to be removed."""
+mounts and files disappear with the test. Only the cgroups need to be removed.
+
+A subclass of HostsTest boots three hosts and creates a cluster once for all of its tests, so
+each test must leave the hosts usable. Host `n1` has the address 10.0.0.1 on `eth0`, and so on.
+The test itself is a client on the same network, at 10.0.0.254. There is no route to the outside.
+The hosts have curl, nginx, polkit and sudo, and nginx is not enabled.
+
+The hosts share the kernel and the clocks of the machine, and their disks are in memory, so a
+power cut loses no data. Resource limits have no effect if the machine uses cgroup v1
+controllers. Root on a host is root on the machine: the hosts are not a security boundary.
+
+These variables select what is tested. Use absolute paths, because `./do test` changes the
+directory.
+
+  MK_PACKAGE        Package to test (default: a package of the build directory)
+  MK_OLDER_PACKAGE  Package that upgrades start from (default: that of the newest release)
+  MK_RELEASE        Debian release of the hosts, not older than the one that built the package
+  MK_IMAGE          Directory from image.sh, never modified (default: one in build/images/)"""
 import concurrent.futures
 import contextlib
 import fcntl

@@ -10,7 +10,21 @@
     tests/mutate/mutate.py --mutant NAME...                  repeat mutants from a sample
     tests/mutate/mutate.py --unreached [PATH...]             list the Lua lines that no test runs
 
-Exits with 1 if a mutation survives or cannot be tested. README.md describes the rule format."""
+Exits with 1 if a mutation survives or cannot be tested.
+
+The designated tests must first pass without mutations. A rule whose test does not, or whose
+mutation does not build, is reported as FAILED. A rule in a .rules file has this format:
+
+    rule own_term_commit
+    says Only entries from the current term are committed by counting replicas. §5.4.2, Figure 8
+    file src/raft/leader.c
+      - index <= r->commit_index || trail_term(&r->trail, index) != r->term
+      + index <= r->commit_index
+    caught by traces/figure8
+
+The `+` text replaces the `-` text, and matching ignores whitespace. `caught by` names a CTest
+test with an optional case, a scenario (`scenario FILE: NAME`, without the directory and `.lua`),
+or a range of swarm seeds."""
 import argparse
 import contextlib
 import os

@@ -1,4 +1,15 @@
-"""Tests random mutations of the shipped Lua code. README.md describes the method."""
+"""Tests random mutations of the shipped Lua code.
+
+A mutant deletes a statement, negates a condition, or replaces an operator with its opposite.
+Constants and boundaries, such as `<` instead of `<=`, are not mutated. The command prints each
+survivor with a diff, and exits with 1 if there is any.
+
+The first run takes longer, because it records the statements that each test reaches. A mutant
+then runs only the tests that reach it, for at most 45 s. Delete `build-mutate/survey.jsonl`
+after changing shared test code or much of the Lua.
+
+A failure counts only if the test passes with the original code plus a comment, which excludes
+broken tests and tests that compare the bytes of a state machine."""
 import difflib
 import glob
 import itertools

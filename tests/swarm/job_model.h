@@ -2,7 +2,19 @@
  *
  * The model follows the committed commands, reads the runs from the job engine after each entry,
  * and compares both with the programs that really ran. The argument of a task's program is
- * the ID of its run, and the program of a worker has the worker's name. */
+ * the ID of its run, and the program of a worker has the worker's name.
+ *
+ * The checks are:
+ * - An attempt is committed before its program starts, and the limit of `retries` holds. A
+ *   postponed attempt does not count.
+ * - The processes of a worker, a cron job or an exclusive task never overlap.
+ * - The tasks with one concurrency key run alone and in order.
+ * - A task is `done` only if its program has succeeded, and `failed` only after its last attempt
+ *   or its `fail_code`. A finished task changes only if a late success replaces the loss of its
+ *   node.
+ * - A request yields at most one run, and a hung run with retries ends only by `cron cancel`.
+ * - Paused jobs, stopped workers and drained nodes start no work, except for a run that was
+ *   requested during a pause. */
 #ifndef MK_SWARM_JOB_MODEL_H
 #define MK_SWARM_JOB_MODEL_H
 

@@ -1,4 +1,4 @@
--- mk.history: lets an app add events to the cluster's event history. See apps/history/README.md.
+-- mk.history: lets an app add events to the cluster's event history. See apps/history/store.lua.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local submit = require "moonkeeper.api.history.submit"

@@ -6,7 +6,10 @@
  * cleanup command locks the byte at its position, and any other process locks the last byte.
  *
  * A group of cleanup commands is likewise a byte of the data directory, where the next node process
- * can find the locks, even under a new guardian. */
+ * can find the locks, even under a new guardian.
+ *
+ * Each cleanup command has a single supervisor process, which stays idle until the command must
+ * run. If that supervisor is killed, the node starts a new one. */
 #ifndef MK_OS_PROCESS_SCOPES_H
 #define MK_OS_PROCESS_SCOPES_H
 

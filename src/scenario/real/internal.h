@@ -7,7 +7,11 @@
  *   http.c: mock servers and HTTP requests
  *   check.c: black-box invariant checks
  *
- * Everything runs on the stage's event loop. */
+ * Everything runs on the stage's event loop.
+ *
+ * Crashes, pauses and stops are signals. A host crash also kills the guardian, but unsynced data
+ * survives. Disk and clock faults are not supported. PR_SET_PDEATHSIG terminates the nodes if
+ * the runner dies. */
 #ifndef MK_SCENARIO_REAL_INTERNAL_H
 #define MK_SCENARIO_REAL_INTERNAL_H
 

@@ -42,7 +42,7 @@ static uint64_t estimate_cluster_time_us(const struct script_host *host)
     return host->view.cluster_time_us + host_now_us(host) - host->view.cluster_time_at_us;
 }
 
-/* Writes to the log and to the event history (lua/moonkeeper/apps/history/README.md). */
+/* Writes to the log and to the event history (lua/moonkeeper/apps/history/store.lua). */
 static void announce_gap(const struct hook *hook, const struct feed_item *gap)
 {
     log_warn(hook->app->host->options.log,

@@ -1,7 +1,15 @@
 #!/usr/bin/env python3
 """Compresses a busy year of a cluster by count, and verifies that its use of resources levels off.
 
-See ../README.md."""
+On three loopback nodes with default limits, it performs 1,000 deployments, 1,000 elections, and
+a million each of tasks, leases, locks and idempotent writes. The names of apps, queues, kinds,
+jobs, hooks, singletons, users and locks never repeat. It purges only the failed tasks, at the
+end.
+
+After each round, it measures a node that is never restarted. It fails if a median of the last
+third of the run exceeds the median of the second third by more than its tolerance, or if
+`status` does not end clear. `--rounds`, `--operations` and `--writes` shorten the run, which
+fails unless it has passed the retention limits three times."""
 import argparse
 import collections
 import contextlib

@@ -1,4 +1,20 @@
 -- Judges a cluster by what its user can see: the programs and files on each host, and `status`.
+--
+-- The checks are:
+-- - Once the cluster is quiet, each host has the programs and the files that a first deployment
+--   of the current versions would give it.
+-- - Each write since the deployment of a commit hook has reached it on each member, or lies in a
+--   gap.
+-- - No program runs twice at once. Only the cleanup of leader-only work may overlap with a
+--   successor, and only on another host.
+-- - Healthy leader-only work never restarts because of an app that always fails.
+-- - A host that returns alone starts no program, and reports the missing quorum once.
+-- - Removed work does not start on another host, and a removed member exits and is demoted.
+-- - A version with a hook that always fails is rejected. Without faults, so is any other broken
+--   version, and a working version is accepted.
+-- - `status` reports a wrong state within 37 s, and becomes clear when the state is right.
+-- - Work that has been down for 40 s is an error for as long as it stays down. Without a fault
+--   or a broken version, no node reports an error.
 local core = require "moonkeeper.core"
 local elections = require "lib.elections"
 local t = require "moonkeeper.test"

@@ -1,5 +1,15 @@
 -- Checks the guarantees by what a user can see: programs, requests, keys, locks and `status`. It
 -- never looks at a script.
+--
+-- The checks are:
+-- - Exclusive programs never overlap with each other, or with the cleanup commands of earlier
+--   runs. Neither do the containers that those commands remove, or the addresses and units of a
+--   service.
+-- - No write of a former holder is applied after a read of its successor, even without `fence`.
+-- - Each run has a higher token than the earlier ones.
+-- - A change whose delivery has failed is delivered again, or `status` has a lasting error.
+-- - A tolerated stall stops no singleton, lock, worker or run that has a default lease.
+--   Afterward, a free lock is granted within 5 s.
 local Network = require "lib.vip_network"
 local Systemd = require "moonkeeper.test.hosts.systemd"
 local mk = require "moonkeeper"

@@ -1,5 +1,9 @@
 /* Tests for history files in both formats: round trips, known verdicts and syntax errors. Also
- * verifies that the reported illegal prefix is minimal. */
+ * verifies that the reported illegal prefix is minimal.
+ *
+ * To test the linearizability checker with third-party histories as well, set `MK_HISTORIES` to
+ * their directory. A file's expected verdict is in its name (`NAME-ok.*` or `NAME-bad.*`) or in
+ * `verdicts.tsv`, whose lines have a file name, a tab, and `legal` or `illegal`. */
 #include <dirent.h>
 #include <limits.h>
 #include <setjmp.h>

@@ -1,4 +1,10 @@
-/* Tests that commands have the same effect on every platform. See tests/conformance/README.md. */
+/* Tests that commands have the same effect on every platform. See tests/conformance/run.sh.
+ *
+ * tests/conformance/version_3.txt has the effects that cluster version 3 prescribes, and version
+ * 4 apart from the error codes. After adding a case, run this test with --record to print the
+ * new file. Existing lines must not change once the cluster version has been released. To
+ * examine a digest that differs, run the test with the argument SEEDS in both builds, and
+ * compare the output. */
 #include "machine_fixture.h"
 
 #include <fenv.h>

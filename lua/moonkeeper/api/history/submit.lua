@@ -2,8 +2,8 @@
 -- the app manager's Lua state.
 local core = require "moonkeeper.core"
 
----@param event table A partial record; see apps/history/README.md. If its field `lapse` describes the
---- lapse of a lease (history.Lapse), the recorder appends the cause to the message.
+---@param event table A partial record; see apps/history/journal.lua. If its field `lapse`
+--- describes the lapse of a lease (history.Lapse), the recorder adds the cause to the message.
 return function(event)
   event.app = core.info().app
   event.message = event.message and core.mask_secrets(event.message)

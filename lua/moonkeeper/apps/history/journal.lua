@@ -2,7 +2,32 @@
 -- so journals can be merged without coordination. Stored records are never modified.
 --
 -- A stream consists of the records with the same source, app and user. A full journal discards
--- records of its largest stream. README.md describes the fields of a record.
+-- records of its largest stream.
+--
+-- A record has these fields:
+--
+--   id            Nodes that observe the same event derive the same ID, such as leader/TERM. A
+--                 record without one gets a unique ID, unless it is merged into an earlier record.
+--   source        leader, node, member, health, deployment, singleton, operator, audit or script
+--   kind, severity, message
+--                 Type, importance and one-line description of the event
+--   node          Node that created the record
+--   app, subject  App that the event concerns, and a node, job or singleton; both optional
+--   time_ms, count, first_ms
+--                 Unix time of the latest occurrence, number of occurrences and, for a repeated
+--                 event, time of the first one
+--   ordinal       Position among the records of a recurring event; only if the record was
+--                 created without an ID or with can_merge
+--   cause, stall_ms
+--                 Cause of a leader change, or cause and length of the stall that ended a lease
+--   term, reason  Leader records (see timeline.lua); peer_unreachable also has a term
+--   work          Leader records: the work (APP/NAME) or app whose failure caused a transfer
+--   is_inferred   True if another node than the one concerned has created the record
+--   token, holder Singleton records: the latest fencing token and, if inferred, its node
+--   user          Operator and audit records: the authenticated user
+--   code          Health records: the problem code
+--   backtrace, build_id
+--                 node_crashed, if the process left a backtrace
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.

@@ -1,5 +1,5 @@
 -- Creates the history records of operators' actions, from the changes of the control records and
--- from the requests that this node audits. README.md describes the fields of a history record.
+-- from the requests that this node audits. journal.lua describes the fields of a record.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"

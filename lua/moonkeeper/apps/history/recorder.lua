@@ -1,7 +1,7 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
 --
 -- An event that several nodes observe gets an ID that all of them derive alike, so that the journal
--- keeps one record of it. README.md describes the fields. The records about leaders get their
+-- keeps one record of it. journal.lua describes the fields. The records about leaders get their
 -- messages in timeline.lua. store.lua keeps and distributes the records.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"

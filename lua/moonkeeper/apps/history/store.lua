@@ -2,11 +2,15 @@
 -- other members.
 --
 -- A node sends its own records to all members at once, and relays other nodes' records after a
--- delay. A member that has joined or restarted receives the whole journal. README.md describes the
--- fields.
+-- delay. A member that has joined or restarted receives the whole journal. journal.lua describes
+-- the fields.
 --
 -- A recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal`
 -- 1 to 3, and the others share a fourth record whose `count` is 7.
+--
+-- The history does not use the Raft log, because it is needed most when the cluster has no
+-- quorum. A query reads only the local journal, but includes events from nodes that are down. An
+-- idle cluster causes no network traffic or disk writes here.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local host = require "moonkeeper.apps.host"
@@ -267,7 +271,7 @@ end
 
 --- Records an event that this node has observed, and sends it to all members. Repetitions of a
 --- record are merged if it has `can_merge` or no ID.
----@param record table A partial record, which this function completes and retains; see README.md.
+---@param record table A partial record, which this function completes and retains.
 function store.record(record)
   record.node = NODE
   record.count = record.count or 1

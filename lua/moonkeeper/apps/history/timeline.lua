@@ -1,5 +1,5 @@
--- Merges the history records from all nodes into one event list. See README.md for the record and
--- event formats.
+-- Merges the history records from all nodes into one event list. journal.lua describes the
+-- fields of a record.
 --
 -- Each election becomes one event, which also says why the previous leader was lost. Reports of the
 -- same problem by several nodes become one event as well. Every other record is a separate event.
@@ -13,6 +13,16 @@
 --                    `waited_ms` afterward.
 --   first_term       A process of the node has seen its first leader. `stopped` is set at its
 --                    shutdown.
+--
+-- A first_term record proves that a leader of an earlier term has restarted, and does not appear
+-- in the timeline. A follower cannot tell a dead leader from its own isolation, so it adds
+-- leader_timeout only when it finds a later leader. If neither the leader nor its guardian has
+-- reported the loss, leader_lost is derived from the record with the shortest `waited_ms`.
+--
+-- An event has the fields of a record, except that the list `nodes` replaces `node`, and
+-- `ordinal`, `reason`, `token` and `holder` are absent. leader_elected names the former leader
+-- in `previous`, and the reason for the change in `cause`. If reports were merged, `merged_ids`
+-- lists the IDs of all but the first.
 local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.apps.history.journal"
 

@@ -19,7 +19,7 @@ end
 
 -- Returns the changes of the nodes' states, each as the array [time_us, lane, state, reason, term]
 -- that the page expects. A change before the period is moved to its start, because it determines
--- the node's state at that time. moonkeeper/apps/history/README.md describes the events.
+-- the node's state at that time. moonkeeper/apps/history/timeline.lua describes the events.
 ---@param lanes trace_report.Lanes
 ---@param period trace_report.Period
 local function list_states(events, lanes, period)

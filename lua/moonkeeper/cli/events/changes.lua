@@ -1,6 +1,6 @@
 -- Detects new events in successive timelines, which may come from different nodes.
 --
--- moonkeeper/apps/history/README.md describes timelines and the fields of their events.
+-- moonkeeper/apps/history/timeline.lua describes timelines and the fields of their events.
 
 --- Returns a function that tests whether an event is new, has recurred or has a new cause. A
 --- previously seen event does not count as new merely because it comes from a node with an older
