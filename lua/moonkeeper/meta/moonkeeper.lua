@@ -1,5 +1,5 @@
 ---@meta moonkeeper
--- Type declarations of `require "moonkeeper"` for the Lua language server and lua/REFERENCE.md.
+-- Type declarations of `require "moonkeeper"` for the Lua language server and the reference.
 -- Nodes never load this file. A test compares it with the registered API. `./do reference` derives
 -- runtime/lint/signatures.lua from it, and rewrites the error codes and the @overload lines.
 --
@@ -305,7 +305,7 @@ function Schedule:next(after_ms) end
 -- Five fields (minute hour day-of-month month day-of-week), or a shorthand such as @daily or @every 20h.
 ---@class mk.cron
 mk.cron = {}
--- Parses a cron expression. On failure, the error identifies the invalid field.
+-- Parses a [cron expression](tasks.md#cron-expressions). On failure, the error identifies the invalid field.
 ---@param spec string
 ---@param opts mk.CronOptions?
 ---@return mk.Schedule? schedule, mk.Error? err
@@ -347,15 +347,15 @@ function mk.time.cluster_time_ms() end
 ---@field peers mk.Peer[] All members, including this node.
 
 ---@class mk.ProposeOptions: mk.Options
----@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
+---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](kv.md#request-timeouts).
 ---@field forward boolean? If false, the command fails as soon as this node is not the leader. Default: true, except [where only a leader should write](singletons.md#fencing).
 ---@field fence (mk.Holder|{token: integer, key: string}|false)? Adds a holder to [those of the task](singletons.md#fencing). The command fails with `fenced` if any of them has been replaced. False removes all holders.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
----@field idempotency_key string? Makes a repeated command take effect once. The cluster remembers the latest 100,000 keys for up to an hour.
+---@field idempotency_key string? Makes a repeated command [take effect once](kv.md#raft).
 
 ---@class mk.QueryOptions: mk.Options
 ---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
----@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
+---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](kv.md#request-timeouts).
 
 ---@class mk.raft
 mk.raft = {}
@@ -433,18 +433,18 @@ function mk.raft.snapshot(ms) end
 
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
----@field ttl_ms integer? Time after which the key [expires](#keys-that-expire).
+---@field ttl_ms integer? Time after which the key [expires](kv.md#keys-that-expire).
 ---@field keep_lease boolean? Retain the key's current lease or deadline.
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 
 ---@class mk.KvAddOptions: mk.ProposeOptions
----@field ttl_ms integer? Time after which the key [expires](#keys-that-expire), unless it has a deadline or a lease already.
+---@field ttl_ms integer? Time after which the key [expires](kv.md#keys-that-expire), unless it has a deadline or a lease already.
 ---@field reserve boolean? As in `mk.kv.set`.
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
----@field ttl_ms integer? Time after which the key [expires](#keys-that-expire).
----@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
----@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
+---@field ttl_ms integer? Time after which the key [expires](kv.md#keys-that-expire).
+---@field reserve boolean? As in `mk.kv.set`.
+---@field lease (mk.Lease|integer)? As in `mk.kv.set`.
 
 ---@class mk.KvDeleteRangeOptions: mk.ProposeOptions
 ---@field limit integer? Maximum number of keys to delete. The result sets `more` if keys remain.
@@ -466,7 +466,7 @@ function mk.raft.snapshot(ms) end
 ---@field lease integer? Lease ID to compare against.
 
 ---@class mk.KvTxnOptions: mk.ProposeOptions
----@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
+---@field reserve boolean? As in `mk.kv.set`.
 ---@field compare mk.KvComparison[]? Conditions that must all be true. They are evaluated before any write.
 ---@field otherwise table[]? Operations to run if a comparison fails. Default: fail with `conflict`.
 
@@ -545,7 +545,8 @@ function mk.kv.get(key, opts) end
 ---@param opts mk.KvSetOptions?
 ---@return {version: integer, index: integer, previous: mk.KvRecord?}? set, mk.Error? err
 function mk.kv.set(key, value, opts) end
--- Adds an integer to a key and returns the sum. A missing key counts as 0, and decimal text as its number. Any other value, or a sum beyond 64 bits, is `rejected`.
+-- Adds an integer to a key and returns the sum. A missing key counts as 0, and decimal text of up to
+-- 18 characters as its number. Any other value, or a sum beyond 64 bits, is `rejected`.
 ---@async
 ---@param key string
 ---@param amount integer
@@ -698,7 +699,7 @@ function mk.lease.get(id, opts) end
 ---@class mk.lock
 mk.lock = {}
 -- Acquires a lock, waiting until it is available. The programs that the task starts afterward
--- [run under the lock](locks.md#work-under-an-acquired-lock).
+-- [run under the lock](singletons.md#work-under-an-acquired-lock).
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
@@ -855,8 +856,8 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`,
--- exclusive task or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
+-- Registers a [cleanup command](singletons.md#cleanup-commands) for the innermost singleton, `mk.lock.with`,
+-- exclusive task or leader-only work. Raises an error on failure. `timeout_ms`
 -- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
 ---@param argv (string|number)[]
@@ -1000,13 +1001,13 @@ function Attempt:fail(reason) end
 ---@class mk.Run
 ---@field id string Task ID.
 ---@field kind string Kind of task.
----@field args any Arguments that were submitted.
+---@field args any Arguments that were submitted, with up to 16 levels of tables.
 ---@field state "queued"|"running"|"done"|"failed"|"canceled"|"skipped" Current state. Only a cron run can be "skipped".
 ---@field attempt integer Number of attempts so far. The following fields describe the latest one.
 ---@field node string? Node that ran the attempt.
 ---@field outcome "ok"|"failed"|"postponed"|"timeout"|"interrupted"|"canceled"|"killed"|"skipped"|"missed"|nil How the attempt ended.
 ---@field lost boolean? True if the node failed during the attempt, whose effect is therefore unknown.
----@field result any Return value of the function, up to 64 KiB.
+---@field result any Return value of the function, up to 64 KiB and 19 levels of tables.
 ---@field error string? Cause of the failure, unless `code` or `signal` gives it.
 ---@field code integer? Exit code of the program.
 ---@field signal string? Signal that ended the program.

@@ -136,7 +136,7 @@ function t.error_matches(fn, pattern, message) end
 ---@field check_quorum boolean? Step down as the leader when a quorum is unreachable. Default: true.
 ---@field fast_failover boolean? Start an election as soon as a guardian proves the leader's exit. Default: true.
 ---@field event_history boolean? Keep the event history. Default: false, unlike in a node's configuration.
----@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }? Same as in a node's configuration.
+---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }? Same as in a node's configuration. A scenario that needs a snapshot transfer must set `hold_bytes = 0`.
 ---@field limits t.Limits? Resource limits of each node.
 ---@field scripts (string|t.Script)[]? Local apps of every node.
 ---@field config (table|string)? Settings of the scripts that have none of their own, or the name of their file.
