@@ -48,7 +48,7 @@ Usage: ./do COMMAND
   endurance --aging     Compress a busy year, and check that the use of resources levels off
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
       --seconds N       Set the duration per fuzzer
-  reference             Regenerate the reference documentation
+  reference             Regenerate the Lua reference and the type declarations
   docs                  Check all links, and build the manual as a site in build/manual/
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
       --sample N        Test N random mutations of lua/ and scripts/ instead

@@ -135,7 +135,6 @@ class Site(unittest.TestCase):
             self.show("lua/reference/kv.html", width)
             self.browser.evaluate(
                 """document.querySelector("header button").click();
-                document.querySelectorAll("details").forEach(section => section.open = true);
                 document.querySelector("nav").scrollTop = 1e6;
                 scrollTo(0, 1e6)"""
             )

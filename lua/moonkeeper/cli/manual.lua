@@ -13,7 +13,7 @@ local INTRODUCTION = "Flags may appear anywhere before a -- argument. Most flags
 
 -- ---- formats ------------------------------------------------------------------------------------
 -- A format has the functions heading(level, text), paragraph(text), verbatim(text) and item(term,
--- text, detail?), and the separator of blocks. Each function returns text without a final line feed.
+-- text, detail?), and the separator of blocks. Each function returns text without a final newline.
 
 local roff = { separator = "\n" }
 
