@@ -112,7 +112,7 @@ class PatroniTest(unittest.TestCase):
         self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")
 
     def test_migration_from_etcd(self):
-        """Follows the migration procedure in conf/integrations/patroni/README.md."""
+        """Follows the migration procedure in conf/integrations/README.md."""
         etcd = Etcd()
         self.addCleanup(etcd.end)
         for server in self.servers:

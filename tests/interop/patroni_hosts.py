@@ -162,7 +162,7 @@ class PatroniHostsTest(unittest.TestCase):
         os.chmod(self.hosts.directory, 0o755)
         self.hosts.configure('apps = { { script = "bundled:etcd" } },')
         leader = self.hosts.start()
-        with open(os.path.join(CONF, "README.md"), encoding="utf-8") as page:
+        with open(os.path.join(CONF, "../README.md"), encoding="utf-8") as page:
             token = leader.moonkeeper(
                 *re.search(r"`moonkeeper (users add patroni [^>]*) >", page.read())[1].split()
             ).stdout.strip()

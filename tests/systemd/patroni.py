@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Follows conf/integrations/patroni/README.md on one host, and then runs the tests in tests/interop
+"""Follows conf/integrations/README.md on one host, and then runs the tests in tests/interop
 against the etcd and Patroni packages of that host's Debian release."""
 import os
 import shutil

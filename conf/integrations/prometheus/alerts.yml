@@ -1,4 +1,4 @@
-# Prometheus alert rules. README.md has a runbook entry for each alert.
+# Prometheus alert rules. ../README.md has a runbook entry for each alert.
 #
 # Each cluster must have its own scrape job, whose name begins with "moonkeeper".
 groups:
@@ -12,7 +12,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Cluster {{ $labels.job }} has no reachable leader."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernoleader
+          runbook: conf/integrations/README.md#moonkeepernoleader
 
       - alert: MoonkeeperMultipleLeaders
         expr: sum by (job) (moonkeeper_raft_is_leader) > 1
@@ -20,7 +20,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Cluster {{ $labels.job }} has more than one leader."
-          runbook: conf/integrations/prometheus/README.md#moonkeepermultipleleaders
+          runbook: conf/integrations/README.md#moonkeepermultipleleaders
 
       - alert: MoonkeeperFrequentLeaderChanges
         # The term counts each election once. A node's own counter also rises when the node restarts.
@@ -29,7 +29,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Cluster {{ $labels.job }} changes its leader frequently."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperfrequentleaderchanges
+          runbook: conf/integrations/README.md#moonkeeperfrequentleaderchanges
 
       - alert: MoonkeeperNotScraped
         expr: absent(up{job=~"moonkeeper.*"})
@@ -37,7 +37,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Prometheus has no moonkeeper targets."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernotscraped
+          runbook: conf/integrations/README.md#moonkeepernotscraped
 
       - alert: MoonkeeperNodeDown
         expr: up{job=~"moonkeeper.*"} == 0
@@ -45,7 +45,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernodedown
+          runbook: conf/integrations/README.md#moonkeepernodedown
 
       - alert: MoonkeeperNodeCrashing
         # The range bridges the scrapes that fail during further crashes.
@@ -53,7 +53,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.instance }} keeps crashing."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernodecrashing
+          runbook: conf/integrations/README.md#moonkeepernodecrashing
 
       - alert: MoonkeeperNodeNotReady
         expr: moonkeeper_ready == 0
@@ -61,7 +61,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.instance }} cannot serve requests."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernodenotready
+          runbook: conf/integrations/README.md#moonkeepernodenotready
 
       - alert: MoonkeeperMemberUnreachable
         expr: max by (job, subject) (moonkeeper_health_problem{code="peer_unreachable"})
@@ -69,7 +69,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.subject }} is unreachable from other members."
-          runbook: conf/integrations/prometheus/README.md#moonkeepermemberunreachable
+          runbook: conf/integrations/README.md#moonkeepermemberunreachable
 
       - alert: MoonkeeperNodeQuarantined
         expr: moonkeeper_quarantined == 1
@@ -77,7 +77,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Node {{ $labels.instance }} is quarantined."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernodequarantined
+          runbook: conf/integrations/README.md#moonkeepernodequarantined
 
       - alert: MoonkeeperDiskNearlyFull
         expr: max by (job, instance) (moonkeeper_health_problem{code="disk_low"})
@@ -85,7 +85,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperdisknearlyfull
+          runbook: conf/integrations/README.md#moonkeeperdisknearlyfull
 
       - alert: MoonkeeperDiskFull
         expr: moonkeeper_disk_full == 1
@@ -93,7 +93,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperdiskfull
+          runbook: conf/integrations/README.md#moonkeeperdiskfull
 
       - alert: MoonkeeperNodeStuck
         expr: moonkeeper_stuck_entry > 0
@@ -101,14 +101,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Node {{ $labels.instance }} cannot apply a log entry."
-          runbook: conf/integrations/prometheus/README.md#moonkeepernodestuck
+          runbook: conf/integrations/README.md#moonkeepernodestuck
 
       - alert: MoonkeeperStateDiverged
         expr: max by (job) (moonkeeper_state_diverged_index) > 0
         labels: { severity: critical }
         annotations:
           summary: "The replicas of cluster {{ $labels.job }} have different states."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperstatediverged
+          runbook: conf/integrations/README.md#moonkeeperstatediverged
 
       - alert: MoonkeeperQuotaNearlyFull
         expr: max by (job) (moonkeeper_quota_used_bytes / moonkeeper_quota_limit_bytes) >= 0.8
@@ -116,7 +116,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Cluster {{ $labels.job }} uses at least 80% of its state quota."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperquotanearlyfull
+          runbook: conf/integrations/README.md#moonkeeperquotanearlyfull
 
       - alert: MoonkeeperJobFailing
         # Evictions have their own alert.
@@ -128,7 +128,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Work is down: {{ $labels.code }} {{ $labels.subject }}"
-          runbook: conf/integrations/prometheus/README.md#moonkeeperjobfailing
+          runbook: conf/integrations/README.md#moonkeeperjobfailing
 
       - alert: MoonkeeperTasksWaiting
         expr: |
@@ -140,7 +140,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A task of kind {{ $labels.kind }} has waited for more than 15 minutes."
-          runbook: conf/integrations/prometheus/README.md#moonkeepertaskswaiting
+          runbook: conf/integrations/README.md#moonkeepertaskswaiting
 
       - alert: MoonkeeperTasksFailed
         expr: |
@@ -152,7 +152,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tasks of kind {{ $labels.kind }} have failed permanently."
-          runbook: conf/integrations/prometheus/README.md#moonkeepertasksfailed
+          runbook: conf/integrations/README.md#moonkeepertasksfailed
 
       - alert: MoonkeeperTasksEvicted
         expr: |
@@ -160,7 +160,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Failed tasks of kind {{ $labels.kind }} were deleted to make room."
-          runbook: conf/integrations/prometheus/README.md#moonkeepertasksevicted
+          runbook: conf/integrations/README.md#moonkeepertasksevicted
 
       - alert: MoonkeeperBackupOverdue
         expr: |
@@ -169,7 +169,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Cluster {{ $labels.job }} has no backup from the last 26 hours."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperbackupoverdue
+          runbook: conf/integrations/README.md#moonkeeperbackupoverdue
 
       - alert: MoonkeeperHealthError
         expr: |
@@ -182,7 +182,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Cluster {{ $labels.job }} reports the error {{ $labels.code }}."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperhealtherror
+          runbook: conf/integrations/README.md#moonkeeperhealtherror
 
       - alert: MoonkeeperHealthWarning
         expr: |
@@ -195,4 +195,4 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "Cluster {{ $labels.job }} reports the warning {{ $labels.code }}."
-          runbook: conf/integrations/prometheus/README.md#moonkeeperhealthwarning
+          runbook: conf/integrations/README.md#moonkeeperhealthwarning

@@ -23,7 +23,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: critical }
             exp_annotations:
               summary: Cluster moonkeeper has no reachable leader.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernoleader
+              runbook: conf/integrations/README.md#moonkeepernoleader
 
   - interval: 1m
     input_series:
@@ -39,7 +39,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: critical }
             exp_annotations:
               summary: Cluster moonkeeper has more than one leader.
-              runbook: conf/integrations/prometheus/README.md#moonkeepermultipleleaders
+              runbook: conf/integrations/README.md#moonkeepermultipleleaders
 
   - interval: 1m
     input_series:
@@ -53,7 +53,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: warning }
             exp_annotations:
               summary: Cluster moonkeeper changes its leader frequently.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperfrequentleaderchanges
+              runbook: conf/integrations/README.md#moonkeeperfrequentleaderchanges
 
   - interval: 1m
     input_series:
@@ -67,7 +67,7 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations:
               summary: Prometheus has no moonkeeper targets.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernotscraped
+              runbook: conf/integrations/README.md#moonkeepernotscraped
 
   - interval: 1m
     input_series:
@@ -83,7 +83,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: warning }
             exp_annotations:
               summary: Prometheus cannot scrape n1.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernodedown
+              runbook: conf/integrations/README.md#moonkeepernodedown
 
   - interval: 1m
     input_series:
@@ -98,7 +98,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n3, severity: warning }
             exp_annotations:
               summary: Node n3 keeps crashing.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernodecrashing
+              runbook: conf/integrations/README.md#moonkeepernodecrashing
 
   - interval: 1m
     input_series:
@@ -114,7 +114,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: warning }
             exp_annotations:
               summary: Node n1 cannot serve requests.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernodenotready
+              runbook: conf/integrations/README.md#moonkeepernodenotready
 
   - interval: 1m
     input_series:
@@ -130,7 +130,7 @@ tests:
           - exp_labels: { job: moonkeeper, subject: n3, severity: warning }
             exp_annotations:
               summary: Member n3 is unreachable from other members.
-              runbook: conf/integrations/prometheus/README.md#moonkeepermemberunreachable
+              runbook: conf/integrations/README.md#moonkeepermemberunreachable
 
   - interval: 1m
     input_series:
@@ -146,7 +146,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: critical }
             exp_annotations:
               summary: Node n1 is quarantined.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernodequarantined
+              runbook: conf/integrations/README.md#moonkeepernodequarantined
 
   - interval: 1m
     input_series:
@@ -160,7 +160,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: warning }
             exp_annotations:
               summary: The disk of n1 is nearly full.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperdisknearlyfull
+              runbook: conf/integrations/README.md#moonkeeperdisknearlyfull
 
   - interval: 1m
     input_series:
@@ -176,7 +176,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: critical }
             exp_annotations:
               summary: The disk of n1 is full.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperdiskfull
+              runbook: conf/integrations/README.md#moonkeeperdiskfull
 
   - interval: 1m
     input_series:
@@ -192,7 +192,7 @@ tests:
           - exp_labels: { job: moonkeeper, instance: n1, severity: critical }
             exp_annotations:
               summary: Node n1 cannot apply a log entry.
-              runbook: conf/integrations/prometheus/README.md#moonkeepernodestuck
+              runbook: conf/integrations/README.md#moonkeepernodestuck
 
   - interval: 1m
     input_series:
@@ -208,7 +208,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: critical }
             exp_annotations:
               summary: The replicas of cluster moonkeeper have different states.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperstatediverged
+              runbook: conf/integrations/README.md#moonkeeperstatediverged
 
   - interval: 1m
     input_series:
@@ -224,7 +224,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: warning }
             exp_annotations:
               summary: Cluster moonkeeper uses at least 80% of its state quota.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperquotanearlyfull
+              runbook: conf/integrations/README.md#moonkeeperquotanearlyfull
 
   - interval: 1m
     input_series:
@@ -244,7 +244,7 @@ tests:
           - exp_labels: { job: moonkeeper, code: app_report, subject: cron/invoices, severity: critical }
             exp_annotations:
               summary: "Work is down: app_report cron/invoices"
-              runbook: conf/integrations/prometheus/README.md#moonkeeperjobfailing
+              runbook: conf/integrations/README.md#moonkeeperjobfailing
 
   - interval: 1m
     input_series:
@@ -260,7 +260,7 @@ tests:
           - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
             exp_annotations:
               summary: A task of kind mail has waited for more than 15 minutes.
-              runbook: conf/integrations/prometheus/README.md#moonkeepertaskswaiting
+              runbook: conf/integrations/README.md#moonkeepertaskswaiting
       - { alertname: MoonkeeperTasksWaiting, eval_time: 32m, exp_alerts: [] }
 
   - interval: 1m
@@ -277,7 +277,7 @@ tests:
           - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
             exp_annotations:
               summary: Tasks of kind mail have failed permanently.
-              runbook: conf/integrations/prometheus/README.md#moonkeepertasksfailed
+              runbook: conf/integrations/README.md#moonkeepertasksfailed
       - { alertname: MoonkeeperTasksFailed, eval_time: 32m, exp_alerts: [] }
 
   - interval: 1m
@@ -294,7 +294,7 @@ tests:
           - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: critical }
             exp_annotations:
               summary: Failed tasks of kind mail were deleted to make room.
-              runbook: conf/integrations/prometheus/README.md#moonkeepertasksevicted
+              runbook: conf/integrations/README.md#moonkeepertasksevicted
       - { alertname: MoonkeeperTasksEvicted, eval_time: 75m, exp_alerts: [] }
 
   - interval: 1m
@@ -309,7 +309,7 @@ tests:
           - exp_labels: { job: moonkeeper, severity: critical }
             exp_annotations:
               summary: Cluster moonkeeper has no backup from the last 26 hours.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperbackupoverdue
+              runbook: conf/integrations/README.md#moonkeeperbackupoverdue
 
   - interval: 1m
     input_series:
@@ -325,7 +325,7 @@ tests:
           - exp_labels: { job: moonkeeper, code: app_failed, subject: report, severity: warning }
             exp_annotations:
               summary: Cluster moonkeeper reports the error app_failed.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperhealtherror
+              runbook: conf/integrations/README.md#moonkeeperhealtherror
 
   - interval: 1m
     input_series:
@@ -341,4 +341,4 @@ tests:
           - exp_labels: { job: moonkeeper, code: slow_disk, severity: info }
             exp_annotations:
               summary: Cluster moonkeeper reports the warning slow_disk.
-              runbook: conf/integrations/prometheus/README.md#moonkeeperhealthwarning
+              runbook: conf/integrations/README.md#moonkeeperhealthwarning

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
-"""Runs the commands and the program in conf/guide/clients.md on a cluster that `init` has created. Requires root."""
+"""Runs the commands of conf/guide/clients.md and its example program on a cluster that `init` has
+created. Requires root."""
 import contextlib
 import json
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +18,8 @@ from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
-PAGE = (pathlib.Path(__file__).resolve().parents[3] / "conf/guide/clients.md").read_text()
+SOURCE = pathlib.Path(__file__).resolve().parents[3]
+PAGE = (SOURCE / "conf/guide/clients.md").read_text()
 PROGRAM, *ADDRESSES = re.search(r"app\$ +python3 (.*)", PAGE)[1].split()
 
 # Each of these programs imports the example, and injects a fault at one point.
@@ -70,7 +73,7 @@ class Example(unittest.TestCase):
             host.start()
         self.hosts.wait_settled(voters=3)
         self.sh(first, "\n".join(re.findall(r"host1\$ +(.*)", PAGE)))
-        (self.directory / PROGRAM).write_text(re.search(r"(?s)```python\n(.*?)```", PAGE)[1])
+        shutil.copy(SOURCE / "conf/examples/clients" / PROGRAM, self.directory)
 
     def sh(self, host, script):
         result = host.run(
