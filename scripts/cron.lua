@@ -1,5 +1,5 @@
 -- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for settings
--- and guarantees, and lua/guide/tutorial.md for a simplified implementation.
+-- and guarantees.
 --
 -- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an
 -- mk.queue, that is, a kind whose runs execute one at a time. The queue places, executes, retries

@@ -1,4 +1,4 @@
--- Converts the records of the queue to those that `moonkeeper cron` prints; see scripts/cron.md.
+-- Converts the records of the queue to those that `moonkeeper cron` prints; see JSON.md.
 local view = {}
 
 -- The fields of a run that are copied.

@@ -20,7 +20,7 @@ enum {
     /* Enough for the longest login: TLS, the HTTP/2 settings, etcd's Authenticate and a call with
      * the token. Each read and each completed write of a gRPC connection takes a step. */
     LOGIN_STEPS = 16,
-    ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that SECURITY.md states */
+    ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that limits.md states */
     COMPARISON_BYTES = 256 << 10, /* more than any single handshake holds */
     /* The most that a handshake can allocate within the limits of tls/screen.c: 1,500 DER values of
      * 200 bytes, and the buffers. */
