@@ -9,7 +9,7 @@ from systemd_hosts import SOURCE, HostsTest, main  # noqa: E402
 
 PACKAGES = ["exim4-daemon-light", "bsd-mailx"]
 PAGE = (SOURCE / "scripts/notify.md").read_text()
-RECIPE = re.search(r"### Mailing the output.*?\n### ", PAGE, re.S)[0]
+RECIPE = re.search(r"## Mailing the output.*?\n## ", PAGE, re.S)[0]
 COMMANDS = "\n".join(re.findall(r"^    (\w.*)", RECIPE, re.M))
 SETTINGS = re.search(r"```lua\n(.*?)```", RECIPE, re.S)[1]
 JOBS = """return { jobs = {
