@@ -140,7 +140,7 @@ function Holder:release() end
 ---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
 ---@field settle_ms number? Delay between `leader_ready` and the start of the work. Default: 0.
 ---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 10 s.
----@field interruptible boolean? Set it if a restart on another node does this work no harm. The leadership may then move when other leader-only work fails. Default: false.
+---@field interruptible boolean? Set it if a move does this work no harm. The leadership may then move when other work [fails](singletons.md#failures). Default: false.
 
 -- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
 ---@param name string
@@ -163,7 +163,7 @@ function Task:join(ms) end
 -- error, use `join` instead.
 ---@async
 function Task:wait() end
--- Cancels the task. Its current wait and all later waits raise an error with the code "canceled".
+-- [Cancels](tasks.md#cancellation) the task.
 -- Declaring the task with `<close>` cancels it at the end of the block.
 ---@param reason string?
 function Task:cancel(reason) end
@@ -204,8 +204,8 @@ function Channel:recv(ms) end
 
 ---@class mk.task
 mk.task = {}
--- Runs fn in a child of the current task. A task finishes only after its children do, and cancels
--- them if it fails or is canceled. Tasks spawned by the main chunk belong to the app.
+-- Runs fn in a [child](tasks.md#how-a-task-ends) of the current task. Tasks spawned by the main chunk belong
+-- to the app.
 ---@param fn async fun(...): ...
 ---@return mk.Task
 function mk.task.spawn(fn, ...) end
@@ -276,7 +276,7 @@ local Timer = {}
 function Timer:cancel() end
 
 ---@class mk.TimerOptions: mk.Options
----@field durable string? Name under which the timer [keeps its due time](tasks.md#durable-timers) through elections, restarts and deployments. Requires leader-only work or a singleton.
+---@field durable string? Name under which the timer [keeps its due time](tasks.md#durable-timers). Requires leader-only work or a singleton.
 
 ---@class mk.timer
 mk.timer = {}
@@ -349,7 +349,7 @@ function mk.time.cluster_time_ms() end
 ---@class mk.ProposeOptions: mk.Options
 ---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](kv.md#request-timeouts).
 ---@field forward boolean? If false, the command fails as soon as this node is not the leader. Default: true, except [where only a leader should write](singletons.md#fencing).
----@field fence (mk.Holder|{token: integer, key: string}|false)? Adds a holder to [those of the task](singletons.md#fencing). The command fails with `fenced` if any of them has been replaced. False removes all holders.
+---@field fence (mk.Holder|{token: integer, key: string}|false)? Adds a holder to [those of the task](singletons.md#fencing). False removes all holders.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field idempotency_key string? Makes a repeated command [take effect once](kv.md#raft).
 
@@ -391,8 +391,8 @@ function mk.raft.propose(machine, cmd, args, opts) end
 ---@param opts mk.QueryOptions?
 ---@return any result, mk.Error? err
 function mk.raft.query(machine, name, args, opts) end
--- Transfers leadership and returns the ID of the new leader. Fails with `rejected` if the target has
--- recently asked to leave and the move is not yet due, or if the target could not keep the leadership.
+-- Transfers leadership and returns the ID of the new leader. The move can be
+-- [rejected](singletons.md#moves-that-a-script-requests).
 ---@async
 ---@param id string? defaults to a healthy voter, preferably one that has not asked to leave
 ---@param ms number?
@@ -1035,7 +1035,7 @@ function Attempt:fail(reason) end
 ---@field query table<string, string|number|boolean|(string|number)[]>? Parameters to encode and append to the URL.
 ---@field timeout_ms number? Time limit for the entire request. Default: 10000.
 ---@field max_bytes integer? Maximum response body size in bytes. Default: 1 MiB.
----@field ca_file string? Absolute path of the PEM certificates to trust instead of the system's.
+---@field ca_file string? Absolute path of the PEM certificates to trust instead of the system's. Each TLS file can have up to 4 MiB.
 ---@field cert_file string? Absolute path of a PEM client certificate and its chain.
 ---@field key_file string? Absolute path of the certificate's unencrypted key. Default: `cert_file`.
 ---@field unix_socket string? Absolute path of a socket to connect to instead of the URL's host.
