@@ -84,7 +84,7 @@ class Site(unittest.TestCase):
         self.show("scripts/cron.html")
         self.browser.evaluate("document.querySelector('[name=q]').focus()")
         self.browser.call("Input.insertText", text=query)
-        self.browser.press_enter()
+        self.browser.press("Enter")
         self.wait_for("!!document.querySelector('article a')")
 
     def test_every_link_and_resource_exists(self):
