@@ -15,6 +15,9 @@ from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
 
 SCRIPTS = pathlib.Path(__file__).resolve().parents[3] / "scripts"
+EXAMPLES = SCRIPTS.parent / "conf/examples"
+# The scripts that have the last example on another script's page.
+SHARED_PAGES = {"leader": "worker", "vip": "service"}
 TIMEOUT = 60
 # For each bundled script: a statement that adds a reference to its example, and the referenced value.
 REFERENCES = {
@@ -57,6 +60,8 @@ def read_blocks(script):
 
 
 def read_example(script):
+    if page := SHARED_PAGES.get(script):
+        return read_blocks(page)[-1]
     return "return {}" if script == "etcd" else read_blocks(script)[0]
 
 
@@ -148,26 +153,14 @@ class Settings(unittest.TestCase):
                 self.compare_tools(cluster, script)
 
     @cpu_bound
-    def test_the_scenario_on_the_page_of_every_bundled_script_passes(self):
-        for script in REFERENCES:
-            with self.subTest(script):
-                [test] = [b for b in read_blocks(script) if b.startswith(f"-- {script}_test.lua")]
-                write("test.lua", test)
-                for name in re.findall(r'config = "(.*?)"', test):
-                    write(name, read_example(script))
-                self.assert_accepts(moonkeeper("test", "test.lua", timeout=TIMEOUT))
-
-    @cpu_bound
-    def test_the_scenario_of_the_certificate_renewal_passes(self):
-        for name in "tls.lua", "tls_test.lua":
-            [block] = [b for b in read_blocks("template") if b.startswith(f"-- {name}\n")]
-            write(name, block)
-        self.assert_accepts(moonkeeper("test", "tls_test.lua", timeout=TIMEOUT))
+    def test_the_example_scenario_of_every_bundled_script_passes(self):
+        for name in *(f"{script}_test.lua" for script in REFERENCES), "tls/tls_test.lua":
+            with self.subTest(name):
+                self.assert_accepts(moonkeeper("test", EXAMPLES / name, timeout=TIMEOUT))
 
     @cpu_bound
     def test_cron_accepts_the_job_of_the_certificate_renewal(self):
-        [block] = [b for b in read_blocks("template") if b.startswith("-- renew.lua\n")]
-        write("renew.lua", block)
+        write("renew.lua", (EXAMPLES / "tls/renew.lua").read_text())
         write("test.lua", SCENARIO % ("bundled:cron", '"renew.lua"'))
         self.assert_accepts(moonkeeper("test", "test.lua", timeout=TIMEOUT))
 

@@ -1,5 +1,5 @@
 -- One table of faults and their outcomes, for cron and both kinds of tasks. The apps are deployed
--- and have the default timeouts. scripts/README.md documents the same table.
+-- and have the default timeouts.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
