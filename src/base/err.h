@@ -34,7 +34,7 @@
     X(VERSION, "version", "protocol or format version is not supported")                           \
     X(CANCELED, "canceled", "the operation was canceled")                                       \
     X(TRUNCATED, "truncated", "more bytes are needed")                                             \
-    X(EXPIRED, "expired", "the session has expired")                                               \
+    X(EXPIRED, "expired", "the revision, cursor or lease has expired")                                               \
     X(STUCK, "stuck", "this node cannot apply the log any further")                                \
     X(DENIED, "denied", "permission denied")                                                      \
     X(NO_CLUSTER, "no_cluster", "this node has not joined a cluster yet")                              \
