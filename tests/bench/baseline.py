@@ -125,9 +125,11 @@ def compare_tests(title, binaries, arguments, rounds, check):
 
 
 def compare_manual(current, baseline, rounds=7):
-    """Runs the scenarios of the README and of "The API at a glance". The first is meant to fail."""
+    """Runs the scenarios of the tutorial and of the shop. pay_test.lua is meant to fail."""
     binaries = [os.path.abspath(binary) for binary in (current, baseline)]
-    with enter_examples("README.md", "lua/guide/at-a-glance.md"):
+    with enter_examples("lua/guide/tutorial.md"):
+        for path in pathlib.Path(SOURCE, "lua/examples/shop").glob("*.lua"):
+            pathlib.Path(path.name).write_text(path.read_text())
         for scenario in sorted(pathlib.Path().glob("*_test.lua")):
             compare_tests(scenario, binaries, [scenario], rounds, check=False)
 
@@ -136,7 +138,7 @@ def compare_schedule(current, baseline, rounds=7):
     """Unlike a search, a fixed schedule gives both builds the same work."""
     binaries = [os.path.abspath(binary) for binary in (current, baseline)]
     schedule = '{fault="crash", delay_ms=1500}'
-    with enter_examples("README.md"):
+    with enter_examples("lua/guide/tutorial.md"):
         for seeds in "1", "32":
             arguments = ["pay_test.lua", "--jobs", "1", "--seeds", seeds, "--schedule", schedule]
             compare_tests(f"--seeds {seeds}", binaries, arguments, rounds, check=True)

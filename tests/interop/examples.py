@@ -243,7 +243,8 @@ class Haproxy(Example):
         )
         self.spawn("haproxy", "-db", "-q", "-f", self.directory / "haproxy.cfg")
         wait_until(lambda: self.state("n1"), TIMEOUT, "HAProxy")
-        source = re.search(r"```lua\n(.*?)```", (LUA / "reference/sockets.md").read_text(), re.S)[1]
+        section = (LUA / "reference/io.md").read_text().split("\n## Sockets\n")[1]
+        source = re.search(r"```lua\n(.*?)```", section, re.S)[1]
         self.assertLess(source.count("\n"), 15)
         (self.directory / "hook.lua").write_text(
             source.replace("/run/haproxy", str(self.directory))

@@ -22,7 +22,7 @@ TIMEOUT = 30
 STREAM_TIMEOUT = 10  # shorter than the keepalive interval of /changes
 NGINX, HAPROXY_LEADER, HAPROXY_READY, NGINX_DEFAULTS = 8080, 8081, 7119, 8082
 PORTS = NGINX, NGINX_DEFAULTS, HAPROXY_READY, HAPROXY_LEADER
-RECIPES = (ROOT / "lua/guide/recipes.md").read_text()
+EXAMPLES = ROOT / "lua/examples"
 # The second server uses nginx's defaults: HTTP/1.0, buffering, and the upstream's name as the Host.
 NGINX_MAIN = (
     """
@@ -39,8 +39,8 @@ http {
 )
 
 
-def read_script(name):
-    return re.search(rf"(?s)```sh\n(# {name}\.sh\b.*?)```", RECIPES)[1]
+def read_example(path):
+    return (EXAMPLES / path).read_text()
 
 
 def stop_group(process):
@@ -209,7 +209,7 @@ class Proxies(unittest.TestCase):
             writers = {}
             for port in PORTS * 3:
                 name = f"host{len(names) + len(writers)}"
-                writers[name] = self.start_recipe(read_script("add-host"), port, name)
+                writers[name] = self.start_recipe(read_example("curl/add-host.sh"), port, name)
             if is_node_down:
                 self.stop_leader()
             self.assertEqual({writer.wait(60) for writer in writers.values()}, {0})
@@ -219,17 +219,18 @@ class Proxies(unittest.TestCase):
     def test_recipes_for_registration_and_validation_work_with_a_node_down(self):
         self.prepare_recipes()
         self.write_curlrc()  # These recipes send the token themselves.
-        script = self.directory / "limits.lua"
-        script.write_text(re.search(r"(?s)```lua\n(-- limits\.lua\n.*?)```", RECIPES)[1])
+        script = EXAMPLES / "limits/limits.lua"
         self.run_on(self.hosts.nodes[0], "apps", "deploy", "limits", script, "--trial", "0")
-        set_limit = re.search(r"\$ (curl .* -d 50 .*/limits/api)", RECIPES)[1]
+        set_limit = re.search(r"\$ (curl .* -d 50 .*/limits/api)", script.read_text())[1]
         self.stop_leader()
         self.wait_for_routes()
         for port in PORTS:
             with self.subTest(port=port):
                 self.start_recipe(set_limit.replace("/api", f"/{port}"), port).wait(TIMEOUT)
                 self.assertEqual(self.get(f"limits/{port}"), "50")
-                self.start_recipe(read_script("register").replace("web-1", str(port)), port)
+                self.start_recipe(
+                    read_example("discovery/register.sh").replace("web-1", str(port)), port
+                )
                 wait_until(lambda: self.get(f"services/web/{port}"), TIMEOUT, "the registration")
 
     def test_requests_streams_and_failover(self):

@@ -63,6 +63,7 @@ add_test(NAME scenarios/explore_once
 set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
 
 # The examples. Their tests are written for users, who run them in the example's directory.
+# ../real/apps/recipes.py, explore.py and runner.py run those of the other directories.
 foreach(example announce programs redis steps)
     set(directory ${CMAKE_SOURCE_DIR}/lua/examples/${example})
     file(GLOB file RELATIVE ${directory} ${directory}/*_test.lua)
@@ -72,6 +73,17 @@ foreach(example announce programs redis steps)
     set_tests_properties(explorations/example_${example} scenarios/example_${example} PROPERTIES
                          TIMEOUT ${scenarios_timeout} WORKING_DIRECTORY ${directory})
     set_tests_properties(explorations/example_${example} PROPERTIES PROCESSORS 2 LABELS explorations)
+endforeach()
+
+# The scenarios of the settings in conf/examples/.
+set(settings ${CMAKE_SOURCE_DIR}/conf/examples)
+file(GLOB files CONFIGURE_DEPENDS ${settings}/*_test.lua ${settings}/*/*_test.lua)
+foreach(file ${files})
+    cmake_path(GET file PARENT_PATH directory)
+    cmake_path(GET file STEM stem)
+    add_test(NAME scenarios/settings/${stem} COMMAND moonkeeper test ${stem}.lua --seed 1 --jobs 1
+             WORKING_DIRECTORY ${directory})
+    set_tests_properties(scenarios/settings/${stem} PROPERTIES TIMEOUT ${scenarios_timeout})
 endforeach()
 
 # The suites "default" and "slow" run each scenario with one seed; ./do test --long runs all seeds.

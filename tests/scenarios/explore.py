@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Tests the search of c:explore through `moonkeeper test`."""
 import os
+import pathlib
 import re
 import shutil
 import signal
@@ -15,6 +16,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, environment, main  # noqa: E402
 
 HERE = os.path.dirname(os.path.abspath(__file__))
+SETTINGS = os.path.join(HERE, "recipes", "settings")
 FAULT_LINES = re.compile(r"faults \(seconds, fault\)\n((?:.+\n)+)")
 TIMING = re.compile(r"simulated in [\d.]+ s")
 # For the searches that must find nothing. Finding a known bug can take the full number of runs.
@@ -673,16 +675,19 @@ class HookBugs(unittest.TestCase):
 
 
 class ExampleTest(ScriptTest):
-    def save_examples(self, *pages):
-        for path in pages:
-            with open(os.path.join(HERE, "..", "..", "lua", path)) as page:
-                for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
-                    self.write(name, text)
-                    if name == "audit.lua":
-                        self.write(
-                            "audit_from_index.lua",
-                            text.replace("{ name =", "{ from_index = 1, name ="),
-                        )
+    def save_examples(self, *sources):
+        """Saves the named Lua blocks of each page, and the Lua files of each directory."""
+        for source in sources:
+            path = pathlib.Path(HERE, "..", "..", "lua", source)
+            if path.is_dir():
+                examples = [(file.read_text(), file.name) for file in path.glob("*.lua")]
+            else:
+                examples = re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", path.read_text())
+            for text, name in examples:
+                self.write(name, text)
+                if name == "audit.lua":
+                    variant = text.replace("{ name =", "{ from_index = 1, name =")
+                    self.write("audit_from_index.lua", variant)
 
     def explore(self, name):
         """Runs a copy of recipes/NAME, which can then require the examples that are settings."""
@@ -696,27 +701,28 @@ class ExampleTest(ScriptTest):
 
 class Together(ExampleTest):
     def test_the_outage_of_one_app_spares_the_others(self):
-        guides = ["guide/one-node.md", "guide/reacting.md", "guide/recipes.md"]
-        self.save_examples(*guides, "../scripts/backup.md")
+        guides = ["guide/at-a-glance.md", "guide/recipes.md"]
+        self.save_examples(*guides, SETTINGS, "../scripts/backup.md")
         self.explore("together.lua")
 
 
 class Recipes(ExampleTest):
     def test_recipes_survive_faults(self):
-        self.save_examples("guide/recipes.md", "reference/events.md", "reference/kv.md")
+        self.save_examples("examples/discovery", "reference/events.md", "reference/kv.md")
         self.explore("explore.lua")
 
     def test_each_choice_of_mechanism_survives_faults(self):
-        self.save_examples("guide/one-node.md", "guide/reacting.md")
+        examples = ["examples/audit", "examples/mirror", "examples/role_file", "examples/sweep"]
+        self.save_examples("guide/at-a-glance.md", SETTINGS, *examples)
         self.explore("choices.lua")
 
     def test_the_scenario_of_the_role_file_passes(self):
-        self.save_examples("guide/reacting.md")
+        self.save_examples("examples/role_file")
         result = run("role_file_test.lua", cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 
     def test_only_the_leader_stays_promoted(self):
-        self.save_examples("guide/reacting.md")
+        self.save_examples("guide/at-a-glance.md")
         self.explore("role.lua")
 
 

@@ -632,7 +632,7 @@ class Formats(Runner):
 
 
 class Readme(Runner):
-    """Runs the examples in lua/guide/testing.md and lua/reference/queues.md."""
+    """Runs the examples in lua/guide/testing.md and lua/examples/scenarios, and those of queues."""
 
     def test_every_example_passes(self):
         tests = self.save_examples(counter="count")
@@ -663,12 +663,8 @@ class Readme(Runner):
         self.run_text(fixture("accounts_example", app=self.file(source, "accounts.lua")))
 
     def read_queue_examples(self):
-        with open(
-            os.path.join(
-                os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md"
-            )
-        ) as f:
-            return re.findall(r"(?s)```lua\n(.*?)```", f.read())
+        page = pathlib.Path(__file__).resolve().parents[2] / "lua/reference/io.md"
+        return re.findall(r"(?s)```lua\n(.*?)```", page.read_text().split("\n## Queues\n")[1])
 
     def save_examples(self, counter):
         """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""
@@ -679,6 +675,8 @@ class Readme(Runner):
             os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/guide/testing.md")
         ) as f:
             examples = re.findall(r"```lua\n(-- (\w+\.lua)\n.*?)```", f.read(), re.DOTALL)
+        directory = pathlib.Path(__file__).resolve().parents[2] / "lua/examples/scenarios"
+        examples += [(path.read_text(), path.name) for path in sorted(directory.glob("*.lua"))]
         for text, name in examples:
             self.file(text, name)
         return [name for _, name in examples if name.endswith("_test.lua")]

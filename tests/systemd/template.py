@@ -32,10 +32,8 @@ def read_example(page, name):
     return re.search(rf"(?s)```lua\n(-- {name}\.lua\n.*?)```", (SOURCE / page).read_text())[1]
 
 
-def read_script(name):
-    return re.search(
-        rf"(?s)```sh\n(# {name}\.sh\n.*?)```", (SOURCE / "lua/guide/recipes.md").read_text()
-    )[1]
+def read_discovery(name):
+    return (SOURCE / "lua/examples/discovery" / name).read_text()
 
 
 def fetch_certificate(host):
@@ -134,9 +132,9 @@ class Template(HostsTest):
         self.deploy(
             "register",
             'return { address = "10.0.0.254:8080" }',
-            read_example("lua/guide/recipes.md", "register"),
+            read_discovery("register.lua"),
         )
-        self.deploy("haproxy", read_example("lua/guide/recipes.md", "haproxy"))
+        self.deploy("haproxy", read_discovery("haproxy.lua"))
         self.expect(80, "checked")
         self.first.sh("moonkeeper kv set services/web/fixed 10.0.0.1:8080")
         self.expect(80, "checked", "n1")
@@ -156,7 +154,7 @@ class Template(HostsTest):
             self.hosts.deploy(
                 "haproxy",
                 "bundled:template",
-                read_example("lua/guide/recipes.md", "haproxy").replace(":80", ":8080"),
+                read_discovery("haproxy.lua").replace(":80", ":8080"),
             )
         self.assertEqual(
             sum("cannot bind" in x.journal("--unit=haproxy") for x in self.hosts.nodes), 1
@@ -178,7 +176,7 @@ class Template(HostsTest):
             "moonkeeper kv delete --prefix services/; moonkeeper kv set services/web/a 10.0.0.1:8080"
         )
         self.addCleanup(self.first.sh, "moonkeeper kv delete --prefix services/")
-        self.deploy("haproxy", read_example("lua/guide/recipes.md", "haproxy"))
+        self.deploy("haproxy", read_discovery("haproxy.lua"))
         self.hosts.each("! systemctl is-active haproxy")
         self.deploy(
             "lb",
@@ -219,7 +217,7 @@ class Template(HostsTest):
             poll(lambda: all(fetch_certificate(x) == new for x in self.hosts.nodes), "the rotation")
 
         publish("crt", "key")
-        self.deploy("tls", read_example("scripts/template.md", "tls"))
+        self.deploy("tls", (SOURCE / "conf/examples/tls/tls.lua").read_text())
         server = "server { listen 443 ssl; ssl_certificate site.crt; ssl_certificate_key site.key; return 200; }"
         self.hosts.each(f"echo '{server}' > /etc/nginx/conf.d/tls.conf; systemctl restart nginx")
         with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -322,8 +320,8 @@ class Template(HostsTest):
         self.assertEqual(set(statuses.values()), {"403"}, statuses)
 
     def test_a_registration_returns_after_an_outage(self):
-        self.first.sh("cd /srv\n" + read_script("credentials"))
-        self.first.write("/srv/register.sh", read_script("register"))
+        self.first.sh("cd /srv\n" + read_discovery("credentials.sh"))
+        self.first.write("/srv/register.sh", read_discovery("register.sh"))
         self.first.sh("systemd-run --unit=register --working-directory=/srv sh register.sh")
         self.addCleanup(self.first.sh, "moonkeeper kv delete --prefix services/")
         self.addCleanup(self.first.sh, "systemctl stop register")

@@ -1,4 +1,8 @@
--- Keeps programs running on the leader. See README.md.
+-- Keeps programs running on the leader. If you need no logic of your own, use bundled:leader.
+-- Save the first line as settings.lua, and run the second:
+--
+--   return { programs = { { name = "poller", argv = { "/usr/local/bin/poller" } } } }
+--   moonkeeper apps deploy programs programs.lua --config settings.lua
 --
 -- The app only starts each program and reports its exit as an error. mk.while_leader does the rest:
 -- it stops the program before another node can lead, restarts it after an error, and can move the

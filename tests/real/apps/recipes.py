@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Runs the examples in README.md and lua/guide/ in order and compares their output.
 "..." matches any text. The scripts of the tutorial and the recipes are tested as deployed apps.
+The sessions in the header comments of lua/examples/ are run in the same way.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
 import contextlib
 import os
+import pathlib
 import re
 import shutil
 import signal
@@ -22,12 +24,23 @@ READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|logs|show)\b")
 FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
 PROGRESS = re.compile(r"^  exploring .*\n", re.MULTILINE)
 DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)
+COMMENT_MARK = re.compile(r"^(?:--|#)   ", re.MULTILINE)
+COMMENTED_SESSION = re.compile(r"^(?:--|#)   \$ .*\n(?:(?:--|#)   .*\n)*", re.MULTILINE)
 PAGES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "..", "lua")
 
 
 def read_page(name):
     with open(os.path.join(PAGES, name)) as f:
         return f.read()
+
+
+def read_sessions(directory):
+    """Returns the shell sessions in the comments of an example, as the code blocks of a page."""
+    blocks = []
+    for path in sorted([*directory.glob("*.lua"), *directory.glob("*.sh")]):
+        for session in COMMENTED_SESSION.findall(path.read_text()):
+            blocks.append(f"```console\n{COMMENT_MARK.sub('', session)}```\n")
+    return "".join(blocks)
 
 
 def pattern(expected):
@@ -139,36 +152,38 @@ class Recipe:
 
 @slow
 class Recipes(unittest.TestCase):
-    def check(self, text, deploys):
+    def check(self, text, deploys, directory=None):
         with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(
             Recipe(text, deploys)
         ) as recipe:
+            if directory:
+                shutil.copytree(directory, recipe.directory, dirs_exist_ok=True)
             recipe.run()
 
-    def check_recipes(self, deploys):
+    def check_examples(self, deploys):
+        examples = {path: read_sessions(path) for path in pathlib.Path(PAGES).glob("examples/*/")}
+        self.assertGreaterEqual(sum(map(bool, examples.values())), 8)
+        for directory, text in sorted(examples.items()):
+            if not deploys or DEV_WITH_APP.search(text):
+                self.check(f"{directory.name}\n{text}", deploys, directory)
+
+    def test_recipes_produce_the_documented_output(self):
         recipes = read_page("guide/recipes.md").split("\n## ")[1:]
         self.assertGreaterEqual(len(recipes), 4)
         for text in recipes:
-            if not deploys or DEV_WITH_APP.search(text):
-                self.check(text, deploys)
+            self.check(text, deploys=False)
 
-    def test_recipes_produce_the_documented_output(self):
-        self.check_recipes(deploys=False)
+    def test_examples_produce_the_documented_output(self):
+        self.check_examples(deploys=False)
 
-    def test_deployed_recipes_produce_the_documented_output(self):
-        self.check_recipes(deploys=True)
+    def test_deployed_examples_produce_the_documented_output(self):
+        self.check_examples(deploys=True)
 
     @cpu_bound
     def test_readme_produces_the_documented_output(self):
         text = read_page("../README.md")
         self.assertRegex(text, DEV_WITH_APP)
         self.check(text, deploys=False)
-
-    def test_api_at_a_glance_produces_the_documented_output(self):
-        self.check(read_page("guide/at-a-glance.md"), deploys=False)
-
-    def test_running_on_one_node_produces_the_documented_output(self):
-        self.check(read_page("guide/one-node.md"), deploys=False)
 
     @cpu_bound
     def test_tutorial_produces_the_documented_output(self):

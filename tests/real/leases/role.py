@@ -14,7 +14,7 @@ from releases import read_examples  # noqa: E402
 from scheduling import suite  # noqa: E402
 from virtual_ip import SECONDS, checked, create_cluster  # noqa: E402
 
-GUIDE = pathlib.Path(__file__).resolve().parents[3] / "lua/guide/reacting.md"
+GUIDE = pathlib.Path(__file__).resolve().parents[3] / "lua/guide/at-a-glance.md"
 # A demotion takes longer than an election, so a leader that did not wait would promote first.
 PROGRAMS = {
     "promote": "echo promoted $MOONKEEPER_NODE >>{journal}",

@@ -1,5 +1,5 @@
--- Explores the examples of lua/guide/one-node.md and lua/guide/reacting.md, which ../explore.py
--- saves beside this file.
+-- Explores the examples of lua/guide/at-a-glance.md and the files that it links to, which
+-- ../explore.py saves beside this file.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local Hosts = require "lib.systemd_hosts"
@@ -449,7 +449,7 @@ t.it("changes.lua resumes although its position cannot be read at first", functi
   for _, command in ipairs { "set", "delete" } do
     t.ok(c:propose("kv", command, { key = "config/a", value = command == "set" and 1 or nil }))
   end
-  local read_of_position = "changes.lua:14"
+  local read_of_position = "changes.lua:21"
   local fault =
     c:inject { fault = "host_error", at = read_of_position, point = "before", for_ms = 500 }
   c:start(1)

@@ -1,4 +1,4 @@
--- Explores role.lua from lua/guide/reacting.md, which ../explore.py saves in the working directory.
+-- Explores role.lua from lua/guide/at-a-glance.md, which ../explore.py saves beside this file.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

@@ -134,7 +134,8 @@ static int run_examples_of(const char *path)
         char *end = strstr(at, "\n```");
         assert_non_null(end);
         *end = 0;
-        if (strstr(at, "require \"moonkeeper\"") != NULL) {
+        /* A queue needs its state machine, so tests/scenarios/runner.py runs those examples. */
+        if (strstr(at, "require \"moonkeeper\"") != NULL && strstr(at, "mk.queue") == NULL) {
             run_example(at, ++count);
         }
         at = end + 1;
@@ -146,16 +147,13 @@ static int run_examples_of(const char *path)
 static void documentation_examples_run(void **state)
 {
     (void)state;
-    assert_int_equal(run_examples_of("README.md"), 2);
-    assert_true(run_examples_of("lua/guide/tutorial.md") >= 4);
+    assert_true(run_examples_of("README.md") >= 1);
+    assert_true(run_examples_of("lua/guide/tutorial.md") >= 3);
     glob_t pages;
     assert_int_equal(glob("lua/reference/*.md", 0, NULL, &pages), 0);
     int count = 0;
     for (size_t i = 0; i < pages.gl_pathc; i++) {
-        /* A queue needs its state machine, so tests/scenarios/runner.py runs that example. */
-        if (strcmp(pages.gl_pathv[i], "lua/reference/queues.md") != 0) {
-            count += run_examples_of(pages.gl_pathv[i]);
-        }
+        count += run_examples_of(pages.gl_pathv[i]);
     }
     globfree(&pages);
     assert_true(count >= 10);

@@ -1,0 +1,2 @@
+-- Settings of shop.lua.
+return { url = "http://post.example/parcels" }

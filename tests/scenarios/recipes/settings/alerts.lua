@@ -1,0 +1,6 @@
+-- Minimal settings of bundled:notify.
+return {
+  url = "http://chat.example/hook",
+  events = { "leader_elected" },
+  forward = { { name = "orders", prefix = "orders/" } },
+}

@@ -1,0 +1,2 @@
+-- Minimal settings of bundled:leader.
+return { programs = { { name = "poller", argv = { "sleep", "3600" } } } }

@@ -1,0 +1,2 @@
+-- Minimal settings of bundled:service.
+return { services = { { name = "web", units = { "nginx.service" } } } }
