@@ -52,6 +52,12 @@ static bool fits_limit(const struct heap *heap, size_t more_bytes)
     return more_bytes <= heap->limit_bytes && heap->used_bytes <= heap->limit_bytes - more_bytes;
 }
 
+static void add_used_bytes(struct heap *heap, size_t bytes)
+{
+    heap->used_bytes += bytes;
+    heap->peak_bytes = max_u64(heap->peak_bytes, heap->used_bytes);
+}
+
 /* Adds an empty page to a size class. may_exceed_limit is set for a shrinking reallocation, which
  * must not fail. */
 static struct heap_page *open_page(struct heap *heap, size_t class, bool may_exceed_limit)
@@ -69,7 +75,7 @@ static struct heap_page *open_page(struct heap *heap, size_t class, bool may_exc
             return NULL;
         }
         page = fresh;
-        heap->used_bytes += PAGE_BYTES;
+        add_used_bytes(heap, PAGE_BYTES);
     }
     page->free = NULL;
     page->used_count = 0;
@@ -79,16 +85,8 @@ static struct heap_page *open_page(struct heap *heap, size_t class, bool may_exc
     return page;
 }
 
-static void *pool_alloc(struct heap *heap, size_t bytes, bool may_exceed_limit)
+static inline void *take_block(struct heap_page *page)
 {
-    size_t class = size_class(bytes);
-    struct heap_page *page = LIST_FIRST(&heap->open[class]);
-    if (page == NULL) {
-        page = open_page(heap, class, may_exceed_limit);
-        if (page == NULL) {
-            return NULL;
-        }
-    }
     void *block = page->free != NULL ? page->free : (unsigned char *)page + page->fresh_offset;
     ASAN_UNPOISON_MEMORY_REGION(block, page->block_bytes);
     if (page->free != NULL) {
@@ -103,8 +101,16 @@ static void *pool_alloc(struct heap *heap, size_t bytes, bool may_exceed_limit)
     return block;
 }
 
+/* This and the other rare paths are not inlined, so that the common ones save no registers. */
+[[gnu::noinline]] static void *take_from_new_page(struct heap *heap, size_t bytes,
+                                                  bool may_exceed_limit)
+{
+    struct heap_page *page = open_page(heap, size_class(bytes), may_exceed_limit);
+    return page != NULL ? take_block(page) : NULL;
+}
+
 /* Takes an empty page from its size class, and keeps it for reuse or frees it. */
-static void close_page(struct heap *heap, struct heap_page *page)
+[[gnu::noinline]] static void close_page(struct heap *heap, struct heap_page *page)
 {
     LIST_REMOVE(page, entry);
     if (heap->empty_count < EMPTY_KEPT_MAX) {
@@ -121,7 +127,7 @@ static bool is_only_page(const struct heap_page_list *list, const struct heap_pa
     return LIST_FIRST(list) == page && LIST_NEXT(page, entry) == NULL;
 }
 
-static void pool_free(struct heap *heap, void *block)
+static inline void pool_free(struct heap *heap, void *block)
 {
     struct heap_page *page = page_of(block);
     struct heap_page_list *open = &heap->open[size_class(page->block_bytes)];
@@ -138,19 +144,25 @@ static void pool_free(struct heap *heap, void *block)
     }
 }
 
-static void *allocate_block(struct heap *heap, size_t bytes, bool may_exceed_limit)
+[[gnu::noinline]] static void *allocate_large(struct heap *heap, size_t bytes)
 {
-    if (is_pooled(bytes)) {
-        return pool_alloc(heap, bytes, may_exceed_limit);
-    }
     void *block = fits_limit(heap, bytes) ? malloc(bytes) : NULL;
     if (block != NULL) {
-        heap->used_bytes += bytes;
+        add_used_bytes(heap, bytes);
     }
     return block;
 }
 
-static void free_block(struct heap *heap, void *block, size_t bytes)
+static inline void *allocate_block(struct heap *heap, size_t bytes, bool may_exceed_limit)
+{
+    if (!is_pooled(bytes)) {
+        return allocate_large(heap, bytes);
+    }
+    struct heap_page *page = LIST_FIRST(&heap->open[size_class(bytes)]);
+    return page != NULL ? take_block(page) : take_from_new_page(heap, bytes, may_exceed_limit);
+}
+
+static inline void free_block(struct heap *heap, void *block, size_t bytes)
 {
     if (is_pooled(bytes)) {
         pool_free(heap, block);
@@ -169,20 +181,14 @@ static void *resize_large(struct heap *heap, void *old, size_t old_bytes, size_t
     if (block == NULL) {
         return new_bytes <= old_bytes ? old : NULL;
     }
-    heap->used_bytes = heap->used_bytes - old_bytes + new_bytes;
+    heap->used_bytes -= old_bytes;
+    add_used_bytes(heap, new_bytes);
     return block;
 }
 
-void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes)
+[[gnu::noinline]] static void *resize_block(struct heap *heap, void *old, size_t old_bytes,
+                                            size_t new_bytes)
 {
-    heap->peak_bytes = max_u64(heap->peak_bytes, heap->used_bytes);
-    if (old == NULL || old_bytes == 0) {
-        return new_bytes > 0 ? allocate_block(heap, new_bytes, false) : NULL;
-    }
-    if (new_bytes == 0) {
-        free_block(heap, old, old_bytes);
-        return NULL;
-    }
     if (!is_pooled(old_bytes) && !is_pooled(new_bytes)) {
         return resize_large(heap, old, old_bytes, new_bytes);
     }
@@ -198,6 +204,18 @@ void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_byt
     memcpy(block, old, old_bytes < new_bytes ? old_bytes : new_bytes);
     free_block(heap, old, old_bytes);
     return block;
+}
+
+void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes)
+{
+    if (old == NULL || old_bytes == 0) {
+        return new_bytes > 0 ? allocate_block(heap, new_bytes, false) : NULL;
+    }
+    if (new_bytes == 0) {
+        free_block(heap, old, old_bytes);
+        return NULL;
+    }
+    return resize_block(heap, old, old_bytes, new_bytes);
 }
 
 void heap_close(struct heap *heap)

@@ -44,27 +44,48 @@ static void record_refusal(struct memory *m, size_t held_bytes, size_t growth_by
     m->has_refusals = true;
 }
 
+/* Not inlined, so that memory_resize() saves no registers when it frees a block. */
+[[gnu::noinline]] static void *grow(struct memory *m, void *old, size_t old_size, size_t new_size)
+{
+    if (should_inject_failure(m)) {
+        return NULL;
+    }
+    const size_t growth = new_size - old_size;
+    const bool fits = growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth;
+    void *block = fits ? heap_resize(&m->heap, old, old_size, new_size) : NULL;
+    if (block == NULL) {
+        record_refusal(m, old_size, growth);
+        return NULL;
+    }
+    m->was_refused = false;
+    m->allocated_bytes += growth;
+    m->used_bytes += growth;
+    return block;
+}
+
+/* Shrinking must never fail (lua_Alloc), even if the heap is over its limit. */
+[[gnu::noinline]] static void *shrink(struct memory *m, void *old, size_t old_size, size_t new_size)
+{
+    void *block = heap_resize(&m->heap, old, old_size, new_size);
+    if (block == NULL) { /* The system is out of memory. */
+        record_refusal(m, old_size, 0);
+        return NULL;
+    }
+    m->used_bytes -= old_size - new_size;
+    return block;
+}
+
 void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
 {
     struct memory *m = ud;
-    /* For a new block, Lua passes a type tag as the old size. */
-    size_t held = old == NULL ? 0 : old_size;
-    const size_t growth = new_size > held ? new_size - held : 0;
-    if (growth > 0 && should_inject_failure(m)) {
-        return NULL;
+    if (old == NULL) {
+        /* Lua passes a type tag as the old size, and also frees the missing parts of each table. */
+        return new_size > 0 ? grow(m, NULL, 0, new_size) : NULL;
     }
-    /* Shrinking must never fail (lua_Alloc), even if the heap is over its limit. */
-    bool fits =
-        growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
-    void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
-    if (block == NULL && new_size > 0) { /* A size of 0 frees the block, and also yields NULL. */
-        record_refusal(m, held, growth);
-        return NULL;
+    if (new_size == 0) {
+        m->used_bytes -= old_size;
+        return heap_resize(&m->heap, old, old_size, 0);
     }
-    if (growth > 0) {
-        m->was_refused = false;
-    }
-    m->allocated_bytes += growth;
-    m->used_bytes = m->used_bytes - held + new_size;
-    return block;
+    return new_size > old_size ? grow(m, old, old_size, new_size)
+                               : shrink(m, old, old_size, new_size);
 }
