@@ -286,6 +286,7 @@ static void publish(struct script_host *host)
         stats.tasks += app->tasks_count;
         stats.memory_bytes += app->memory.used_bytes;
         starting |= app->state == APP_STARTING;
+        collector_update(app);
         memory_pressure_update(app);
         has_pressure |= app->pressure.is_high;
     }

@@ -14,6 +14,7 @@
 #include "base/log_limit.h"
 #include "base/rng.h"
 #include "lua/meter.h"
+#include "script/core/collector.h"
 #include "script/calls/handler.h"
 #include "script/core/inbox.h"
 #include "script/core/memory.h"
@@ -154,6 +155,7 @@ struct app {
     /* The Lua state and its memory. */
     lua_State *main;
     struct memory memory;
+    struct collector collector;
     struct memory_pressure pressure;
     struct overuse overuse;
     struct dropped_request dropped_request;

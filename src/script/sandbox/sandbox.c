@@ -172,7 +172,7 @@ static int collect_garbage(lua_State *L)
         lua_pushnumber(L, (lua_Number)thread_app(L)->memory.used_bytes / 1024.0);
         break;
     case STEP:
-        lua_pushboolean(L, may_collect && lua_gc(L, LUA_GCSTEP, 0));
+        lua_pushboolean(L, may_collect && collector_step(L));
         break;
     case COLLECT:
         lua_pushinteger(L, may_collect ? lua_gc(L, LUA_GCCOLLECT) : 0);

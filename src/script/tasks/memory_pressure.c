@@ -176,14 +176,6 @@ void memory_pressure_update(struct app *app)
 {
     struct memory_pressure *p = &app->pressure;
     p->refuses_starts = false;
-    if (!lua_gc(app->main, LUA_GCISRUNNING)) { /* after a memory error in sandbox/concat.c */
-        lua_gc(app->main, LUA_GCRESTART);
-    }
-    /* By default Lua waits for the heap to double, which would trigger an emergency full collection
-     * and stall all scripts. */
-    enum { DEFAULT_PAUSE_PERCENT = 200, SHORT_PAUSE_PERCENT = 125 };
-    const bool is_large = app->memory.used_bytes > app->memory.limit_bytes / 3;
-    lua_gc(app->main, LUA_GCINC, is_large ? SHORT_PAUSE_PERCENT : DEFAULT_PAUSE_PERCENT, 0, 0);
     if (app->host->manager == NULL) {
         return; /* Nothing would restart the app. */
     }

@@ -110,6 +110,61 @@ static void garbage_is_collected_before_it_reaches_limit(void **state)
     fixture_close(&f);
 }
 
+/* Defines churn(megabytes), which allocates short-lived strings over many runs of the host. */
+#define CHURN                                               \
+    "local mk = require 'moonkeeper'\n"                     \
+    "local function churn(megabytes)\n"                     \
+    "  for _ = 1, megabytes do\n"                           \
+    "    for _ = 1, 64 do local _ = ('x'):rep(16384) end\n" \
+    "    mk.task.sleep(1)\n"                                \
+    "  end\n"                                               \
+    "end\n"
+
+static void only_small_heap_is_collected_by_generations(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load_named(&f, "app",
+               CHURN "churn(20)\n"
+                     "mk.on('my.event', function() kept = ('x'):rep(5 << 20) churn(20) end)");
+    run_for(&f, 1000);
+    const struct app *app = app_find(f.host, "app");
+    assert_true(app->collector.is_generational);
+    post(&f, "my.event", "n", 1);
+    run_for(&f, 1000);
+    assert_false(app->collector.is_generational);
+    fixture_close(&f);
+}
+
+static void busy_app_frees_old_objects(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, CHURN "local old = {}\n"
+                   "local weak = setmetatable({old}, {__mode = 'v'})\n"
+                   "churn(20) old = nil churn(20)\n"
+                   "mk.log.info(weak[1] and 'kept' or 'freed')");
+    run_for(&f, 1000);
+    assert_logged(&f, "freed");
+    fixture_close(&f);
+}
+
+static void steps_of_busy_app_finish_a_cycle(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, CHURN "churn(20)\n"
+                   "for _ = 1, 1000 do\n"
+                   "  if collectgarbage('step') then return mk.log.info('cycle finished') end\n"
+                   "end");
+    run_for(&f, 1000);
+    assert_logged(&f, "cycle finished");
+    fixture_close(&f);
+}
+
 static uint32_t refusals;
 
 static void count_refusal(struct memory *memory, size_t held_bytes)
@@ -184,6 +239,9 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(every_allocation_may_fail),
         cmocka_unit_test(garbage_is_collected_before_it_reaches_limit),
+        cmocka_unit_test(only_small_heap_is_collected_by_generations),
+        cmocka_unit_test(busy_app_frees_old_objects),
+        cmocka_unit_test(steps_of_busy_app_finish_a_cycle),
         cmocka_unit_test(full_heap_is_not_collected_for_each_hook),
         cmocka_unit_test(oversized_argument_fails_only_its_own_start),
     };
