@@ -255,7 +255,6 @@ static void run_rounds(struct script_host *host)
         deadlines_fire(&host->deadlines, now_us);
         reload_step(host);
         start_due_hooks(host);
-        feed_release(host);
         const bool is_out_of_time = now_us - began_us > RUN_US_MAX || host_should_charge_cpu(host);
         if (!has_work(host) || is_out_of_time) {
             break;
@@ -266,6 +265,7 @@ static void run_rounds(struct script_host *host)
         }
         run_queue_run_round(host);
     }
+    feed_release(host);
     if (has_run_tasks) {
         preempt_stop(host);
         host->unpublished = true;

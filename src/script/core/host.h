@@ -14,8 +14,8 @@
 #include "base/log_limit.h"
 #include "base/rng.h"
 #include "lua/meter.h"
-#include "script/core/collector.h"
 #include "script/calls/handler.h"
+#include "script/core/collector.h"
 #include "script/core/inbox.h"
 #include "script/core/memory.h"
 #include "script/core/metric.h"
@@ -174,7 +174,8 @@ struct app {
     struct task_list open_calls;   /* see tasks/open_calls.h; oldest first */
     struct task_list spare_tasks;  /* finished hook tasks kept for reuse, with their threads */
     uint32_t spare_tasks_count;
-    uint32_t pooled; /* number of idle threads kept for reuse */
+    int commit_names_ref; /* see hooks/commit_event.c; 0 until the first event */
+    uint32_t pooled;      /* number of idle threads kept for reuse */
 
     /* Hooks. */
     uint32_t hooks_count;

@@ -4,6 +4,8 @@
 #include <string.h>
 
 #include "lua/value.h"
+#include "script/core/host.h"
+#include "script/core/thread.h"
 #include "wire/entry.h"
 #include "wire/reader.h"
 
@@ -66,29 +68,28 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
     return fields;
 }
 
-/* Registry key of the array of field names, which avoids interning the names for every event. */
-static const char names_key;
-
-/* Pushes the array of field names. Stack: [-0, +1]. */
+/* Pushes the app's array of field names, which avoids interning the names for every event.
+ * Stack: [-0, +1]. */
 static void push_names(lua_State *L)
 {
-    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &names_key) != LUA_TNIL) {
-        return;
+    struct app *app = thread_app(L);
+    if (app->commit_names_ref == 0) {
+        lua_createtable(L, FIELDS_COUNT, 0);
+        for (int i = 0; i < FIELDS_COUNT; i++) {
+            lua_pushstring(L, field_names[i]);
+            lua_rawseti(L, -2, i + 1);
+        }
+        app->commit_names_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     }
-    lua_pop(L, 1);
-    lua_createtable(L, FIELDS_COUNT, 0);
-    for (int i = 0; i < FIELDS_COUNT; i++) {
-        lua_pushstring(L, field_names[i]);
-        lua_rawseti(L, -2, i + 1);
-    }
-    lua_pushvalue(L, -1);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &names_key);
+    lua_rawgeti(L, LUA_REGISTRYINDEX, app->commit_names_ref);
 }
 
-/* An event under construction. The array of names and then the event are on top of the stack. */
+/* An event under construction. Positive stack indexes are the fastest for Lua to resolve. */
 struct builder {
     lua_State *L;
     commit_fields fields;
+    int names_index;
+    int event_index;
 };
 
 static bool wants(const struct builder *b, enum field field)
@@ -97,47 +98,41 @@ static bool wants(const struct builder *b, enum field field)
 }
 
 /* Pushes the name of the field and returns true if the event includes it. */
-static bool begin_field(const struct builder *b, enum field field)
+static inline bool begin_field(const struct builder *b, enum field field)
 {
     if (wants(b, field)) {
-        lua_rawgeti(b->L, -2, (lua_Integer)field + 1);
+        lua_rawgeti(b->L, b->names_index, (lua_Integer)field + 1);
     }
     return wants(b, field);
 }
 
-static void set_u64(const struct builder *b, enum field field, uint64_t value)
+/* Pops the name and the value of a field. */
+static void end_field(const struct builder *b)
+{
+    lua_rawset(b->L, b->event_index);
+}
+
+static inline void set_u64(const struct builder *b, enum field field, uint64_t value)
 {
     if (begin_field(b, field)) {
         lua_pushinteger(b->L, (lua_Integer)value);
-        lua_rawset(b->L, -3);
+        end_field(b);
     }
 }
 
-/* Omits the field if the value is empty. */
-static void set_bytes(const struct builder *b, enum field field, struct bytes value)
+static inline void set_bytes(const struct builder *b, enum field field, struct bytes value)
 {
-    if (value.size > 0 && begin_field(b, field)) {
+    if (begin_field(b, field)) {
         lua_pushlstring(b->L, (const char *)value.data, value.size);
-        lua_rawset(b->L, -3);
+        end_field(b);
     }
 }
 
-static void set_text(const struct builder *b, enum field field, const char *value)
+static inline void set_text(const struct builder *b, enum field field, const char *value)
 {
     if (begin_field(b, field)) {
         lua_pushstring(b->L, value);
-        lua_rawset(b->L, -3);
-    }
-}
-
-/* Omits the field if the input is empty or malformed. Log contents are untrusted. */
-static void set_decoded(const struct builder *b, enum field field, struct bytes input)
-{
-    if (input.size > 0 && begin_field(b, field)) {
-        if (value_decode(b->L, input, NULL, NULL) != ERR_OK) {
-            lua_pushnil(b->L);
-        }
-        lua_rawset(b->L, -3);
+        end_field(b);
     }
 }
 
@@ -163,43 +158,41 @@ static void set_id(const struct builder *b, const struct feed_item *item)
     set_bytes(b, FIELD_ID, bytes_of(at, (size_t)(end - at)));
 }
 
-/* Sets user, cmd and args from a command, which is encoded as [name, arguments]. */
-static void set_command(const struct builder *b, const struct entry *entry)
+/* Pushes nil if the arguments are missing or malformed. Stack: [-0, +1]. */
+static void push_arguments(lua_State *L, const struct commit_entry *entry)
 {
-    struct entry_origin origin;
-    struct reader r = reader_of(entry_command(entry->payload, &origin));
-    set_bytes(b, FIELD_USER, origin.user);
-    uint32_t count = read_array(&r);
-    struct reader name = r; /* The name is read a second time, as a string. */
-    if (count > 0) {
-        set_decoded(b, FIELD_CMD, read_raw(&r));
-    }
-    if (!wants(b, FIELD_ARGS)) {
-        return;
-    }
-    const bool has_map = count > 1 && reader_peek(&r) == WIRE_MAP;
-    const bool is_wake = bytes_is(read_str_or_bin(&name, SIZE_MAX), "wake");
-    if (bytes_is(entry->machine, "kv") && (is_wake || !has_map)) {
+    struct reader r = reader_of(entry->arguments);
+    size_t memory_bytes = 0;
+    const bool is_kv = bytes_is(entry->fields.machine, "kv");
+    if (is_kv && (bytes_is(entry->command, "wake") || reader_peek(&r) != WIRE_MAP)) {
         /* The arguments of a kv command are always presented as a table. A client can send "wake"
          * with any arguments, because that command does not validate them. A hook that uses
          * ev.args.key would otherwise pass its tests, and then be stuck in production. */
-        begin_field(b, FIELD_ARGS);
-        lua_newtable(b->L);
-        lua_rawset(b->L, -3);
-    } else if (count > 1) {
-        set_decoded(b, FIELD_ARGS, read_raw(&r));
+        lua_newtable(L);
+    } else if (value_read(L, &r, nullptr, &memory_bytes) != ERR_OK) {
+        lua_pushnil(L);
     }
 }
 
-static void set_entry(const struct builder *b, const struct entry *entry)
+static void set_entry(const struct builder *b, const struct commit_entry *entry)
 {
-    set_text(b, FIELD_KIND, entry_kind_name(entry->kind));
-    set_u64(b, FIELD_CLUSTER_TIME_MS, (uint64_t)entry->cluster_time_ms);
-    set_u64(b, FIELD_WALL_MS, (uint64_t)entry->wall_ms);
-    set_u64(b, FIELD_TIME_MS, (uint64_t)entry->wall_ms); /* common to all events */
-    set_bytes(b, FIELD_MACHINE, entry->machine);
-    if (entry->kind == ENTRY_COMMAND) {
-        set_command(b, entry);
+    const struct entry *fields = &entry->fields;
+    set_text(b, FIELD_KIND, entry_kind_name(fields->kind));
+    set_u64(b, FIELD_CLUSTER_TIME_MS, (uint64_t)fields->cluster_time_ms);
+    set_u64(b, FIELD_WALL_MS, (uint64_t)fields->wall_ms);
+    set_u64(b, FIELD_TIME_MS, (uint64_t)fields->wall_ms); /* common to all events */
+    if (fields->machine.size > 0) {
+        set_bytes(b, FIELD_MACHINE, fields->machine);
+    }
+    if (entry->user.size > 0) {
+        set_bytes(b, FIELD_USER, entry->user);
+    }
+    if (entry->command.data != nullptr) {
+        set_bytes(b, FIELD_CMD, entry->command);
+    }
+    if (fields->kind == ENTRY_COMMAND && begin_field(b, FIELD_ARGS)) {
+        push_arguments(b->L, entry);
+        end_field(b);
     }
 }
 
@@ -208,7 +201,7 @@ static void set_outcome(const struct builder *b, const struct feed_item *item)
     const enum err err = (enum err)(item->outcome & ~COMMIT_DUPLICATE);
     if (begin_field(b, FIELD_APPLIED)) {
         lua_pushboolean(b->L, item->outcome == 0);
-        lua_rawset(b->L, -3);
+        end_field(b);
     }
     if (err != ERR_OK) {
         set_text(b, FIELD_ERR, err_name(err));
@@ -220,26 +213,26 @@ void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term
 {
     /* Lua rounds the capacity up to a power of two, and most events have no user and no error. */
     enum { USUAL_FIELDS = 16 };
-    luaL_checkstack(L, 6, NULL);
     push_names(L);
-    int count = __builtin_popcount(fields);
+    const int count = fields == COMMIT_FIELDS_ALL ? USUAL_FIELDS : __builtin_popcount(fields);
     lua_createtable(L, 0, count < USUAL_FIELDS ? count : USUAL_FIELDS);
-    const struct builder *b = &(struct builder){.L = L, .fields = fields};
+    const int top = lua_gettop(L);
+    const struct builder *b =
+        &(struct builder){.L = L, .fields = fields, .names_index = top - 1, .event_index = top};
     set_text(b, FIELD_NAME, "commit");
     set_u64(b, FIELD_SEQ, item->first);
     set_u64(b, FIELD_TERM, term);
     set_u64(b, FIELD_INDEX, item->first);
     set_u64(b, FIELD_ENTRY_TERM, item->term);
-    set_u64(b, FIELD_SIZE, item->entry.size);
+    set_u64(b, FIELD_SIZE, item->entry.size_bytes);
     if (wants(b, FIELD_ID)) {
         set_id(b, item);
     }
-    struct entry entry;
-    if (entry_decode(item->entry, &entry) != ERR_OK) {
-        set_text(b, FIELD_KIND, "unknown");
+    if (item->entry.is_valid) {
+        set_entry(b, &item->entry);
     } else {
-        set_entry(b, &entry);
+        set_text(b, FIELD_KIND, "unknown");
     }
     set_outcome(b, item);
-    lua_remove(L, -2);
+    lua_replace(L, b->names_index);
 }

@@ -12,7 +12,7 @@ typedef uint32_t commit_fields;
 
 /* Converts the list of names at the absolute index. Stack: [-0, +0]. Raises: unknown name. */
 commit_fields commit_event_check_fields(lua_State *L, int index);
-/* term is the node's current term. Stack: [-0, +1]. Raises: out of memory. */
+/* term is the node's current term. Stack: [-0, +1], 4 slots. Raises: out of memory. */
 void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term,
                        commit_fields fields);
 

@@ -7,6 +7,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "script/hooks/commit_entry.h"
 #include "script/script.h"
 #include "wire/entry.h"
 
@@ -22,8 +23,8 @@ struct commit_filter {
 /* The next two functions, and unions of filters, ignore includes_rejected. */
 bool commit_filter_is_empty(const struct commit_filter *filter);
 bool commit_filter_equal(const struct commit_filter *a, const struct commit_filter *b);
-/* Tests an encoded log entry. A filter that has a name accepts only commands. */
-bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry,
+/* A filter that has a name accepts only commands. */
+bool commit_filter_accepts(const struct commit_filter *filter, const struct commit_entry *entry,
                            commit_outcome outcome);
 
 /* A union of filters. A zeroed union accepts nothing. To bound the cost of a test, a union with an

@@ -75,11 +75,11 @@ static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
     lua_newtable(L);
     do {
         hook->commits.called.last = item.last;
-        bytes += item.entry.size;
+        bytes += item.entry.size_bytes;
         commit_event_push(L, &item, hook->app->host->view.term, hook->commits.fields);
         lua_rawseti(L, -2, ++count);
     } while (count < hook->commits.batch_limit && feed_peek_further(hook, &ahead, &item) &&
-             bytes + item.entry.size <= BATCH_BYTES_MAX);
+             bytes + item.entry.size_bytes <= BATCH_BYTES_MAX);
 }
 
 /* Stack: [-0, +1]. Raises: out of memory. */

@@ -25,6 +25,18 @@ static void advance(struct feed_cursor *cursor, uint64_t index)
     cursor->next_index = max_u64(cursor->next_index, index + 1);
 }
 
+/* Converts a commit to an item, and returns true if the filter accepts it. */
+static bool offer_entry(const struct commit_filter *filter, const struct commit_item *commit,
+                        struct feed_item *out)
+{
+    out->first = out->last = commit->index;
+    out->is_gap = false;
+    out->term = commit->term;
+    out->outcome = commit->outcome;
+    commit_entry_parse(slice_bytes(commit->entry), &out->entry);
+    return commit_filter_accepts(filter, &out->entry, out->outcome);
+}
+
 /* ---- window ---------------------------------------------------------------------------------- */
 
 static struct commit_item **ring_slot(struct feed *feed, uint64_t position)
@@ -123,13 +135,14 @@ static bool peek_window(struct feed *feed, const struct commit_filter *filter,
     for (cursor->position = max_u64(cursor->position, feed->lo); cursor->position < feed->hi;
          cursor->position++) {
         const struct commit_item *item = *ring_slot(feed, cursor->position);
-        if (item->index >= cursor->next_index &&
-            commit_filter_accepts(filter, slice_bytes(item->entry), item->outcome)) {
-            *out = (struct feed_item){.first = item->index,
-                                      .last = item->index,
-                                      .term = item->term,
-                                      .entry = slice_bytes(item->entry),
-                                      .outcome = item->outcome};
+        if (item->index < cursor->next_index) {
+            continue;
+        }
+        /* Another thread has written the entries, so the next one is not in this CPU's cache. */
+        if (cursor->position + 1 < feed->hi) {
+            __builtin_prefetch((*ring_slot(feed, cursor->position + 1))->entry.data);
+        }
+        if (offer_entry(filter, item, out)) {
             cursor->next_index = item->index;
             return true;
         }
@@ -285,12 +298,12 @@ static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *c
     }
     for (; batch->index < batch->end; batch->index++) {
         struct reader r = batch->rest;
-        *out = (struct feed_item){.first = batch->index, .last = batch->index};
-        out->term = read_u64(&r);
-        out->outcome = (commit_outcome)read_u64(&r);
-        out->entry = read_bin(&r, SIZE_MAX);
-        if (batch->index >= cursor->next_index &&
-            commit_filter_accepts(filter, out->entry, out->outcome)) {
+        struct commit_item item = {.index = batch->index};
+        item.term = read_u64(&r);
+        item.outcome = (commit_outcome)read_u64(&r);
+        const struct bytes entry = read_bin(&r, SIZE_MAX);
+        item.entry = (struct slice){.data = entry.data, .size = entry.size};
+        if (batch->index >= cursor->next_index && offer_entry(filter, &item, out)) {
             return true;
         }
         batch->rest = r;

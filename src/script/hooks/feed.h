@@ -15,6 +15,7 @@
 #include <stdint.h>
 
 #include "script/core/inbox.h"
+#include "script/hooks/commit_entry.h"
 #include "script/tasks/deadlines.h"
 #include "wire/reader.h"
 
@@ -26,7 +27,7 @@ struct feed_item {
     uint64_t first, last; /* inclusive log indexes; equal for an entry */
     bool is_gap;          /* the fields below are unused */
     uint64_t term;
-    struct bytes entry; /* valid until the next call of a feed function */
+    struct commit_entry entry; /* valid until the next call of a feed function */
     commit_outcome outcome;
 };
 

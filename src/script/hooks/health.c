@@ -94,9 +94,8 @@ void hook_note_no_item(struct hook *hook)
 /* Records the time from which the hook's lag counts, and whether its period of writing has ended. */
 static void track_lag(struct hook *hook, const struct feed_item *item)
 {
-    struct entry entry;
-    if (!item->is_gap && entry_decode(item->entry, &entry) == ERR_OK) {
-        hook->commits.behind_since_us = (uint64_t)entry.cluster_time_ms * 1000;
+    if (!item->is_gap && item->entry.is_valid) {
+        hook->commits.behind_since_us = (uint64_t)item->entry.fields.cluster_time_ms * 1000;
     } else if (!hook->commits.is_behind) {
         hook->commits.behind_since_us = estimate_cluster_time_us(hook->app->host);
     }

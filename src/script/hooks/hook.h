@@ -62,6 +62,8 @@ struct hook_spec {
 
 struct hook {
     struct app *app;
+    int anchor;         /* registry reference to the hook, or LUA_NOREF once it is released */
+    bool has_principal; /* see HOOK_UV_PRINCIPAL */
     char event[HOOK_EVENT_MAX];
     char name[SCRIPT_NAME_MAX];
     char where[TASK_WHERE_MAX];  /* task label, e.g. "hook commit/audit" */

@@ -227,7 +227,7 @@ void preempt_stop(struct script_host *host)
     set_tick(host, false);
 }
 
-void preempt_begin(struct task *task)
+void preempt_begin(struct task *task, uint64_t now_us)
 {
     struct script_host *host = task->app->host;
     ASSERT(host->current == NULL);
@@ -237,7 +237,7 @@ void preempt_begin(struct task *task)
     if (counts_instructions(host)) {
         host->slice_instructions = 0;
     } else {
-        atomic_store_explicit(&host->slice_at_us, host_now_us(host), memory_order_relaxed);
+        atomic_store_explicit(&host->slice_at_us, now_us, memory_order_relaxed);
         atomic_store_explicit(&host->slice_cpu_us, NOT_READ, memory_order_relaxed);
     }
     preempt_enter(task, task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L);

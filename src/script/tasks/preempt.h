@@ -22,8 +22,8 @@
 void preempt_start(struct script_host *host);
 void preempt_stop(struct script_host *host);
 
-/* Mark the start and end of a task's time slice. */
-void preempt_begin(struct task *task);
+/* Mark the start and end of a task's time slice. now_us is a recent host_now_us(). */
+void preempt_begin(struct task *task, uint64_t now_us);
 void preempt_end(struct task *task);
 /* Records L as the running coroutine, and arms its hook if necessary. In simulation, this also
  * charges the cost of a switch. */

@@ -90,8 +90,10 @@ static struct quantum begin_quantum(struct app *app)
     return (struct quantum){app, now_us, now_us + app->host->options.limits.slice_us};
 }
 
-static bool is_over(const struct quantum *quantum)
+/* Must be called between two tasks of a quantum, because it also updates the time. */
+static bool is_over(struct quantum *quantum)
 {
+    quantum->now_us = host_now_us(quantum->app->host) + quantum->app->host->spent_us;
     return quantum->now_us >= quantum->end_us || quantum->app->schedule.preempted != NULL ||
            host_should_charge_cpu(quantum->app->host);
 }
@@ -117,7 +119,7 @@ static struct task_list *admit(struct task *task)
 }
 
 /* Dequeues a task, and runs it for one slice unless it must be postponed. May free the task. */
-static void run_or_postpone(struct quantum *quantum, struct task *task)
+static void run_or_postpone(const struct quantum *quantum, struct task *task)
 {
     struct script_host *host = quantum->app->host;
     run_queue_remove(task);
@@ -127,7 +129,6 @@ static void run_or_postpone(struct quantum *quantum, struct task *task)
         return;
     }
     task_run(task, quantum->now_us - host->spent_us); /* It expects the time of the clock. */
-    quantum->now_us = host_now_us(host) + host->spent_us;
 }
 
 /* Runs the tasks in the queue `ready`, which must not be empty. Tasks that become ready meanwhile

@@ -15,7 +15,6 @@
 #include "script/tasks/preempt.h"
 #include "script/tasks/span.h"
 
-const char task_anchors_key;
 const char task_exits_key;
 const char task_pool_key;
 
@@ -23,8 +22,6 @@ void tasks_open(lua_State *L)
 {
     luaL_newmetatable(L, TASK_TYPE);
     lua_pop(L, 1);
-    lua_newtable(L);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
     lua_newtable(L);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     lua_newtable(L);
@@ -34,10 +31,7 @@ void tasks_open(lua_State *L)
 /* Like task_push(), but the task can still become a spare. Stack: [-0, +1]. */
 static bool push_anchored(lua_State *L, const struct task *task)
 {
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
-    lua_rawgetp(L, -1, task);
-    lua_remove(L, -2);
-    return !lua_isnil(L, -1);
+    return lua_rawgeti(L, LUA_REGISTRYINDEX, task->anchor) != LUA_TNIL;
 }
 
 bool task_push(lua_State *L, struct task *task)
@@ -227,10 +221,8 @@ static struct task *push_new_task(lua_State *L, struct app *app, int slots)
     if (!lua_checkstack(task->L, slots)) {
         luaL_error(L, "too many arguments");
     }
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
-    lua_pushvalue(L, -2);
-    lua_rawsetp(L, -2, task);
-    lua_pop(L, 1);
+    lua_pushvalue(L, -1);
+    task->anchor = luaL_ref(L, LUA_REGISTRYINDEX);
     return task;
 }
 
@@ -244,7 +236,7 @@ static struct task *push_spare_task(lua_State *L, struct app *app, int slots)
     }
     TAILQ_REMOVE(&app->spare_tasks, task, app_link);
     app->spare_tasks_count--;
-    *task = (struct task){.L = task->L};
+    *task = (struct task){.L = task->L, .anchor = task->anchor};
     push_anchored(L, task);
     return task;
 }

@@ -60,8 +60,7 @@ struct task_limit {
 /* Cause of the end of a wait: nothing yet, the awaited event, the time limit or a cancellation. */
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
-/* Registry keys: live tasks indexed by address, and the thread pool. */
-extern const char task_anchors_key;
+/* Registry key: the thread pool. */
 extern const char task_pool_key;
 /* Registry key: tasks registered for exit notification, indexed by address. */
 extern const char task_exits_key;
@@ -87,6 +86,7 @@ enum { TASK_WHERE_MAX = 128, TASK_CATCHES_MAX = 16 };
 struct task {
     struct app *app;
     lua_State *L;
+    int anchor; /* registry reference to the task, or LUA_NOREF once it has been released */
     uint64_t id;
     enum task_role role;
     enum task_state state;

@@ -112,9 +112,8 @@ static int release_task(lua_State *L)
         lua_pushnil(L);
         lua_setiuservalue(L, -2, TASK_UV_THREAD);
     }
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
-    lua_pushnil(L);
-    lua_rawsetp(L, -2, task);
+    luaL_unref(L, LUA_REGISTRYINDEX, task->anchor);
+    task->anchor = LUA_NOREF;
     return 0;
 }
 
@@ -334,7 +333,7 @@ static void close_threads(struct task *task)
 {
     task->burst_us = 0; /* The handlers have a separate CPU budget. */
     task->closing = true;
-    preempt_begin(task);
+    preempt_begin(task, host_now_us(task->app->host));
     while (task->nest_count > 0) {
         lua_State *co = task->nest[--task->nest_count];
         thread_set(co, THREAD_WAITING, false);
@@ -446,7 +445,7 @@ static enum task_outcome find_outcome(const struct task *task)
 }
 
 /* Runs the task's code under its memory limit, and returns the status of lua_resume(). */
-static int resume(struct task *task)
+static int resume(struct task *task, uint64_t now_us)
 {
     struct app *app = task->app;
     const int arguments = (int)task->arguments;
@@ -457,7 +456,7 @@ static int resume(struct task *task)
         app->memory.limit_bytes = app->console_limit_bytes;
     }
     int results = 0;
-    preempt_begin(task);
+    preempt_begin(task, now_us);
     const int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
     /* Any other task may have changed the limit on purpose, so it is restored only for the
@@ -490,7 +489,7 @@ void task_run(struct task *task, uint64_t now_us)
         lead_observe_slice(task);
     }
     stalls_note_activity(task, now_us);
-    const int status = resume(task);
+    const int status = resume(task, now_us);
     memory_pressure_on_slice(task);
     overuse_on_slice(task);
     warn_if_slow(task);
