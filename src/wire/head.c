@@ -26,19 +26,13 @@ enum { CODE_TRUE = 0xc3, CODE_FIXEXT_1 = 0xd4 };
  * 0x80, fixarray from 0x90, fixstr from 0xa0, and negative fixint from 0xe0. */
 enum wire_type head_type(uint8_t code)
 {
-    if (code < 0x80) {
-        return WIRE_UINT;
-    }
-    if (code < 0x90) {
-        return WIRE_MAP;
-    }
-    if (code < 0xa0) {
-        return WIRE_ARRAY;
-    }
-    if (code < 0xc0) {
-        return WIRE_STR;
-    }
-    return code >= 0xe0 ? WIRE_INT : (enum wire_type)codes[code - 0xc0].type;
+    /* By the high four bits. The zeros are the codes in the table. */
+    static const uint8_t types[16] = {
+        WIRE_UINT, WIRE_UINT,  WIRE_UINT, WIRE_UINT, WIRE_UINT, WIRE_UINT, WIRE_UINT, WIRE_UINT,
+        WIRE_MAP,  WIRE_ARRAY, WIRE_STR,  WIRE_STR,  0,         0,         WIRE_INT,  WIRE_INT,
+    };
+    const uint8_t type = types[code >> 4];
+    return (enum wire_type)(type != 0 ? type : codes[code - 0xc0].type);
 }
 
 static uint64_t sign_extended(uint64_t value, uint32_t size_bytes)

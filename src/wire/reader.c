@@ -95,6 +95,26 @@ static inline bool read_number_head(struct reader *r, uint8_t first_code, uint32
     return true;
 }
 
+/* Fast path for a family of `codes` consecutive codes, such as fixstr, in which the code
+ * first_code + N stands for the number N. Consumes nothing unless it returns true. */
+static inline bool read_fixed_head(struct reader *r, uint8_t first_code, uint32_t codes,
+                                   uint64_t *out)
+{
+    if (r->at == r->end || (uint32_t)*r->at - first_code >= codes) {
+        return false;
+    }
+    *out = (uint32_t)*r->at++ - first_code;
+    return true;
+}
+
+/* Returns the argument of a header of this type, or 0 after an error. It is not inlined, so that the
+ * fast paths of its callers need no stack frame. */
+[[gnu::noinline]] static uint64_t read_argument(struct reader *r, enum wire_type type)
+{
+    struct head h;
+    return expect_head(r, type, &h) ? h.argument : 0;
+}
+
 void read_nil(struct reader *r)
 {
     struct head h;
@@ -107,15 +127,17 @@ bool read_bool(struct reader *r)
     return expect_head(r, WIRE_BOOL, &h) && h.argument != 0;
 }
 
+static inline bool read_uint_head(struct reader *r, uint64_t *out)
+{
+    enum { FIXINT_CODES = 0x80, CODE_UINT_8 = 0xcc, UINT_CODES = 4 };
+    return read_fixed_head(r, 0, FIXINT_CODES, out) ||
+           read_number_head(r, CODE_UINT_8, UINT_CODES, out);
+}
+
 uint64_t read_u64(struct reader *r)
 {
-    enum { CODE_UINT_8 = 0xcc, UINT_CODES = 4 };
     uint64_t value;
-    if (read_number_head(r, CODE_UINT_8, UINT_CODES, &value)) {
-        return value;
-    }
-    struct head h;
-    return expect_head(r, WIRE_UINT, &h) ? h.argument : 0;
+    return read_uint_head(r, &value) ? value : read_argument(r, WIRE_UINT);
 }
 
 uint32_t read_u32_max(struct reader *r, uint32_t max)
@@ -130,8 +152,8 @@ uint32_t read_u32_max(struct reader *r, uint32_t max)
 
 int64_t read_i64(struct reader *r)
 {
-    struct head h;
-    if (!read_head(r, &h)) {
+    struct head h = {.type = WIRE_UINT};
+    if (!read_uint_head(r, &h.argument) && !read_head(r, &h)) {
         return 0;
     }
     const bool fits = h.type == WIRE_INT || (h.type == WIRE_UINT && h.argument <= INT64_MAX);
@@ -164,7 +186,7 @@ double read_f64(struct reader *r)
     }
 }
 
-static struct bytes read_body(struct reader *r, uint64_t size_bytes, size_t max_bytes)
+static inline struct bytes read_body(struct reader *r, uint64_t size_bytes, size_t max_bytes)
 {
     if (size_bytes > max_bytes) {
         reader_fail(r, ERR_TOO_LARGE);
@@ -181,8 +203,14 @@ static struct bytes read_body(struct reader *r, uint64_t size_bytes, size_t max_
 
 struct bytes read_str(struct reader *r, size_t max_bytes)
 {
-    struct head h;
-    return expect_head(r, WIRE_STR, &h) ? read_body(r, h.argument, max_bytes) : (struct bytes){0};
+    enum { CODE_FIXSTR = 0xa0, FIXSTR_CODES = 32, CODE_STR_8 = 0xd9, STR_CODES = 3 };
+    uint64_t size_bytes;
+    if (read_fixed_head(r, CODE_FIXSTR, FIXSTR_CODES, &size_bytes) ||
+        read_number_head(r, CODE_STR_8, STR_CODES, &size_bytes)) {
+        return read_body(r, size_bytes, max_bytes);
+    }
+    size_bytes = read_argument(r, WIRE_STR);
+    return r->err == ERR_OK ? read_body(r, size_bytes, max_bytes) : (struct bytes){0};
 }
 
 struct bytes read_bin(struct reader *r, size_t max_bytes)
