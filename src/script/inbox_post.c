@@ -121,18 +121,6 @@ void script_host_reply(struct script_host *host, uint64_t id, enum err err, cons
     unlock_and_wake(box);
 }
 
-static struct commit_item *commit_item_new(const struct script_commit *commit)
-{
-    struct commit_item *item = alloc_bytes(sizeof *item);
-    *item = (struct commit_item){
-        .index = commit->index,
-        .term = commit->term,
-        .entry = slice_ref(commit->entry),
-        .outcome = commit->outcome,
-    };
-    return item;
-}
-
 static bool has_filters(const struct inbox *box)
 {
     return box->filters.accepts_all || box->filters.count > 0;
@@ -142,13 +130,15 @@ static bool has_filters(const struct inbox *box)
  * read it from the log. The inbox must be locked. */
 static void queue_commit(struct inbox *box, const struct script_commit *commit)
 {
-    if (box->commits_count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
+    if (box->commits.count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
         box->commits_floor = commit->index;
         return;
     }
-    struct commit_item *item = commit_item_new(commit);
-    STAILQ_INSERT_TAIL(&box->commits, item, link);
-    box->commits_count++;
+    struct commit_list *list = &box->commits;
+    ARRAY_MAKE_ROOM(list->items, list->count, list->capacity, 16);
+    struct script_commit *item = &list->items[list->count++];
+    *item = *commit;
+    item->entry = slice_ref(commit->entry);
     box->commits_bytes += commit->entry.size;
 }
 

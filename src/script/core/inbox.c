@@ -7,21 +7,12 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-void commit_item_free(struct commit_item *item)
+static void drop_commits(struct commit_list *list)
 {
-    if (item != NULL) {
-        slice_close(&item->entry);
-        free(item);
+    for (size_t i = 0; i < list->count; i++) {
+        slice_close(&list->items[i].entry);
     }
-}
-
-static void drop_commits(struct commit_items *list)
-{
-    struct commit_item *item;
-    while ((item = STAILQ_FIRST(list)) != NULL) {
-        STAILQ_REMOVE_HEAD(list, link);
-        commit_item_free(item);
-    }
+    free(list->items);
 }
 
 void inbox_init(struct inbox *box, const struct script_options *options)
@@ -35,7 +26,6 @@ void inbox_init(struct inbox *box, const struct script_options *options)
     pthread_mutex_init(&box->lock, NULL);
     STAILQ_INIT(&box->replies);
     STAILQ_INIT(&box->events);
-    STAILQ_INIT(&box->commits);
     STAILQ_INIT(&box->evals);
     STAILQ_INIT(&box->reloads);
     STAILQ_INIT(&box->calls);
@@ -80,7 +70,6 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     out->events_dropped = box->events_dropped;
     STAILQ_INIT(&out->replies);
     STAILQ_INIT(&out->events);
-    STAILQ_INIT(&out->commits);
     STAILQ_INIT(&out->evals);
     STAILQ_INIT(&out->reloads);
     STAILQ_INIT(&out->calls);
@@ -88,16 +77,16 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     STAILQ_INIT(&out->streams);
     STAILQ_CONCAT(&out->replies, &box->replies);
     STAILQ_CONCAT(&out->events, &box->events);
-    STAILQ_CONCAT(&out->commits, &box->commits);
     STAILQ_CONCAT(&out->evals, &box->evals);
     STAILQ_CONCAT(&out->reloads, &box->reloads);
     STAILQ_CONCAT(&out->calls, &box->calls);
     STAILQ_CONCAT(&out->served, &box->served);
     STAILQ_CONCAT(&out->streams, &box->streams);
+    out->commits = box->commits;
     out->commits_last = box->commits_last;
     out->commits_floor = box->commits_floor;
     box->events_count = 0;
-    box->commits_count = 0;
+    box->commits = (struct commit_list){0};
     box->commits_bytes = 0;
     box->messages_count = 0;
     box->messages_bytes = 0;
@@ -115,7 +104,7 @@ void inbox_counts(struct inbox *box, uint64_t *events, uint64_t *commits)
 {
     pthread_mutex_lock(&box->lock);
     *events = box->events_count;
-    *commits = box->commits_count;
+    *commits = box->commits.count;
     pthread_mutex_unlock(&box->lock);
 }
 

@@ -31,15 +31,11 @@ struct reply_item {
 };
 STAILQ_HEAD(reply_items, reply_item);
 
-struct commit_item {
-    uint64_t index;
-    uint64_t term;
-    struct slice entry;
-    commit_outcome outcome;
-    STAILQ_ENTRY(commit_item) link;
+/* A growing array, which holds a reference to each entry. */
+struct commit_list {
+    struct script_commit *items;
+    size_t count, capacity;
 };
-STAILQ_HEAD(commit_items, commit_item);
-void commit_item_free(struct commit_item *item);
 
 struct eval;
 STAILQ_HEAD(eval_items, eval);
@@ -95,8 +91,7 @@ struct inbox {
     uint64_t served_ids;        /* last ID assigned to an HTTP request */
     struct stream_events streams;
 
-    struct commit_items commits;
-    uint32_t commits_count;
+    struct commit_list commits;
     uint32_t commits_max;
     size_t commits_bytes;
     uint64_t commits_last;         /* last entry that the node has reported */
@@ -115,7 +110,7 @@ struct inbox_batch {
     uint64_t shutdown_deadline_us;
     struct reply_items replies;
     struct event_items events;
-    struct commit_items commits;
+    struct commit_list commits;
     uint64_t commits_last, commits_floor; /* see struct inbox */
     struct eval_items evals;
     struct reload_items reloads;

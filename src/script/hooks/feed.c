@@ -26,7 +26,7 @@ static void advance(struct feed_cursor *cursor, uint64_t index)
 }
 
 /* Converts a commit to an item, and returns true if the filter accepts it. */
-static bool offer_entry(const struct commit_filter *filter, const struct commit_item *commit,
+static bool offer_entry(const struct commit_filter *filter, const struct script_commit *commit,
                         struct feed_item *out)
 {
     out->first = out->last = commit->index;
@@ -39,39 +39,38 @@ static bool offer_entry(const struct commit_filter *filter, const struct commit_
 
 /* ---- window ---------------------------------------------------------------------------------- */
 
-static struct commit_item **ring_slot(struct feed *feed, uint64_t position)
+static struct script_commit *ring_slot(struct feed *feed, uint64_t position)
 {
     return &feed->ring[position & (feed->capacity - 1)];
 }
 
 static void evict_oldest(struct feed *feed)
 {
-    struct commit_item *item = *ring_slot(feed, feed->lo++);
+    struct script_commit *item = ring_slot(feed, feed->lo++);
     feed->floor = max_u64(feed->floor, item->index);
     feed->bytes -= item->entry.size;
-    commit_item_free(item);
+    slice_close(&item->entry);
 }
 
-static void append_take(struct feed *feed, struct commit_item *item)
+static void append_take(struct feed *feed, const struct script_commit *item)
 {
     if (feed->ring == NULL) {
-        feed->ring = alloc_zeroed(feed->capacity, sizeof(struct commit_item *));
+        feed->ring = alloc_zeroed(feed->capacity, sizeof *feed->ring);
     }
     while (feed->hi - feed->lo == feed->capacity || feed->bytes > COMMITS_BYTES_MAX) {
         evict_oldest(feed);
     }
-    *ring_slot(feed, feed->hi++) = item;
+    *ring_slot(feed, feed->hi++) = *item;
     feed->bytes += item->entry.size;
 }
 
 void feed_receive(struct script_host *host, struct inbox_batch *batch)
 {
     struct feed *feed = &host->feed;
-    struct commit_item *item;
-    while ((item = STAILQ_FIRST(&batch->commits)) != NULL) {
-        STAILQ_REMOVE_HEAD(&batch->commits, link);
-        append_take(feed, item);
+    for (size_t i = 0; i < batch->commits.count; i++) {
+        append_take(feed, &batch->commits.items[i]);
     }
+    free(batch->commits.items);
     const bool has_started = !host->view.is_catching_up;
     if (batch->commits_last == feed->last_index && has_started == feed->has_started) {
         return;
@@ -122,7 +121,7 @@ void feed_release(struct script_host *host)
         return;
     }
     const uint64_t needed = find_first_needed(host);
-    while (feed->lo < feed->hi && (*ring_slot(feed, feed->lo))->index < needed) {
+    while (feed->lo < feed->hi && ring_slot(feed, feed->lo)->index < needed) {
         evict_oldest(feed);
     }
 }
@@ -134,13 +133,13 @@ static bool peek_window(struct feed *feed, const struct commit_filter *filter,
 {
     for (cursor->position = max_u64(cursor->position, feed->lo); cursor->position < feed->hi;
          cursor->position++) {
-        const struct commit_item *item = *ring_slot(feed, cursor->position);
+        const struct script_commit *item = ring_slot(feed, cursor->position);
         if (item->index < cursor->next_index) {
             continue;
         }
         /* Another thread has written the entries, so the next one is not in this CPU's cache. */
         if (cursor->position + 1 < feed->hi) {
-            __builtin_prefetch((*ring_slot(feed, cursor->position + 1))->entry.data);
+            __builtin_prefetch(ring_slot(feed, cursor->position + 1)->entry.data);
         }
         if (offer_entry(filter, item, out)) {
             cursor->next_index = item->index;
@@ -298,7 +297,7 @@ static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *c
     }
     for (; batch->index < batch->end; batch->index++) {
         struct reader r = batch->rest;
-        struct commit_item item = {.index = batch->index};
+        struct script_commit item = {.index = batch->index};
         item.term = read_u64(&r);
         item.outcome = (commit_outcome)read_u64(&r);
         const struct bytes entry = read_bin(&r, SIZE_MAX);

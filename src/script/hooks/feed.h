@@ -48,7 +48,7 @@ struct feed_cursor {
 };
 
 struct feed {
-    struct commit_item **ring;
+    struct script_commit *ring;
     uint64_t capacity; /* power of two */
     uint64_t lo, hi;   /* positions [lo, hi) are in the window */
     size_t bytes;      /* total size of their entries */

@@ -209,7 +209,7 @@ static void check_window(const struct feed *feed)
     uint64_t previous_index = 0;
     size_t size_bytes = 0;
     for (uint64_t position = feed->lo; position < feed->hi; position++) {
-        const struct commit_item *item = feed->ring[position & (feed->capacity - 1)];
+        const struct script_commit *item = &feed->ring[position & (feed->capacity - 1)];
         ASSERT(item->index > previous_index);
         previous_index = item->index;
         size_bytes += item->entry.size;
