@@ -1,5 +1,6 @@
 #include "node/kv/kv_history.h"
 
+#include <endian.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -368,7 +369,8 @@ enum scan_verdict { SCAN_CONTINUE, SCAN_LIMIT_REACHED, SCAN_OVERSIZED_ENTRY };
 struct history_scan {
     const struct kv_history_query *q;
     struct kv_history *history;
-    struct buffer changes;   /* encoded */
+    struct buffer *out;
+    size_t changes_offset;   /* Start of the encoded changes in `out`. */
     uint32_t matched;        /* Changes that matched. */
     uint32_t visited;        /* Changes that were examined. */
     raft_index last_visited; /* Index of the last change that was examined. */
@@ -400,15 +402,20 @@ static bool is_oversized(const struct kv_history *h, struct kv_change change,
     return bytes > h->bytes_max && bytes > ENTRY_BYTES_MAX;
 }
 
+static size_t count_reply_bytes(const struct history_scan *scan)
+{
+    return scan->out->size - scan->changes_offset;
+}
+
 static bool has_reached_limit(const struct history_scan *scan, const struct kv_change *next)
 {
     const struct kv_history_query *q = scan->q;
-    if (scan->matched >= REPLY_CHANGES_MAX || scan->changes.size >= REPLY_BYTES_MAX ||
+    if (scan->matched >= REPLY_CHANGES_MAX || count_reply_bytes(scan) >= REPLY_BYTES_MAX ||
         scan->visited > VISITED_MAX) {
         return true;
     }
     return (q->last != 0 && next->index > q->last) ||
-           (q->batch_bytes != 0 && scan->changes.size >= q->batch_bytes);
+           (q->batch_bytes != 0 && count_reply_bytes(scan) >= q->batch_bytes);
 }
 
 static bool is_wanted(const struct kv_history_query *q, raft_index index, struct bytes key)
@@ -446,17 +453,24 @@ static enum scan_verdict scan_change(struct history_scan *scan, const struct kv_
     }
     scan->last_matched = change->index;
     scan->matched++;
-    write_change(change, key, &scan->changes);
+    write_change(change, key, scan->out);
     return SCAN_CONTINUE;
 }
 
-static void write_changes(struct buffer *out, uint32_t count, struct bytes changes, raft_index next)
+/* Writes the part of a reply that precedes the changes. Its numbers have a fixed size, so that it
+ * can be replaced after a scan without moving the changes. */
+static void write_header(uint32_t count, raft_index next, struct buffer *out)
 {
+    const uint8_t uint64_code = 0xcf, array32_code = 0xdd;
+    const uint64_t encoded_next = htobe64(next);
+    const uint32_t encoded_count = htobe32(count);
     write_map(out, 2);
+    write_text(out, "next"); /* A reader finds it without skipping the changes. */
+    buffer_add(out, &uint64_code, 1);
+    buffer_add(out, &encoded_next, sizeof encoded_next);
     write_text(out, "changes");
-    write_array(out, count);
-    buffer_add_bytes(out, changes);
-    write_u64_field(out, "next", next);
+    buffer_add(out, &array32_code, 1);
+    buffer_add(out, &encoded_count, sizeof encoded_count);
 }
 
 bool kv_history_is_progress_due(const struct kv_history *h, uint64_t since_bytes)
@@ -467,7 +481,7 @@ bool kv_history_is_progress_due(const struct kv_history *h, uint64_t since_bytes
 
 void kv_history_write_empty(raft_index next, struct buffer *out)
 {
-    write_changes(out, 0, (struct bytes){0}, next);
+    write_header(0, next, out);
 }
 
 static void write_compacted(raft_index first, struct buffer *out)
@@ -479,17 +493,19 @@ static void write_compacted(raft_index first, struct buffer *out)
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out)
 {
     struct kv_history *h = &n->history;
-    struct history_scan scan = {.q = q, .history = h};
     const raft_index from = skip_unchanged(n, q);
     if (from < h->first) {
         write_compacted(h->first, out);
         return true;
     }
+    const size_t reply_offset = out->size;
+    write_header(0, 0, out);
+    struct history_scan scan = {.q = q, .history = h, .out = out, .changes_offset = out->size};
     struct kv_history_position at = kv_history_seek(h, from);
     struct kv_change change;
     enum scan_verdict verdict = SCAN_CONTINUE;
     raft_index next = n->apply.last_applied + 1; /* Where the caller resumes. */
-    while (scan.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
+    while (count_reply_bytes(&scan) <= q->bytes_max && kv_history_next(&at, &change)) {
         verdict = scan_change(&scan, &change, at);
         if (verdict != SCAN_CONTINUE) {
             next = change.index;
@@ -497,11 +513,13 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
         }
     }
     const bool has_reply = scan.matched > 0 || verdict != SCAN_CONTINUE;
+    const size_t end_offset = out->size;
+    out->size = reply_offset;
     if (verdict == SCAN_OVERSIZED_ENTRY && scan.matched == 0) {
         write_compacted(next + 1, out); /* The caller can resume after the oversized entry. */
     } else if (has_reply) {
-        write_changes(out, scan.matched, buffer_bytes(&scan.changes), next);
+        write_header(scan.matched, next, out);
+        out->size = end_offset;
     }
-    buffer_close(&scan.changes);
     return has_reply;
 }

@@ -94,8 +94,8 @@ bool kv_history_pin(struct kv_history *h, raft_index from);
 /* Returns true if pinning `from` prevents the eviction of the oldest changes. */
 bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
 
-/* kv_history_read() appends {changes = [{index, key, after, before}, ...], next} for the keys,
- * starting at index `from`. next is the index at which to resume. before or after is omitted if the
+/* kv_history_read() appends {next, changes = [{index, key, after, before}, ...]}, in that order,
+ * for the keys, starting at index `from`. next is the index at which to resume. before or after is omitted if the
  * key did not exist at that point. If an evicted change may concern the keys, or their first change
  * belongs to an entry that is larger than the history, the function appends {compacted} with the
  * first available index. If there are no changes yet, it returns false and appends nothing. The

@@ -36,12 +36,12 @@ static void reply_changes(struct fixture *f)
         write_u64_field(&out, "compacted", node->first);
     } else {
         write_map(&out, 2);
+        write_u64_field(&out, "next", node->last + 1);
         write_text(&out, "changes");
         write_array(&out, (uint32_t)(node->last + 1 - node->from));
         for (uint64_t index = node->from; index <= node->last; index++) {
             write_change(&out, node, index);
         }
-        write_u64_field(&out, "next", node->last + 1);
     }
     node->request = 0;
     script_host_reply(f->host, request, ERR_OK, NULL, slice_copy(buffer_bytes(&out)));
