@@ -166,11 +166,11 @@ end
 ---@field where string
 ---@field fn function
 ---@field wrapper function? Function to call in place of fn.
----@field set_due function? If set, the caller reports problems itself, from the time that this receives.
+---@field set_due function|false If set, the caller reports problems itself, from the time that this receives.
 ---@field failed table<string|false, callback.Failure> Unresolved failures, by key.
 ---@field list callback.Failure[] Failures, oldest first. Resolved ones remain until a pass ends.
 ---@field oldest integer Position in the list before which all failures are resolved.
----@field due_ms integer? Start of the current or the next pass.
+---@field due_ms integer|false Start of the current or the next pass.
 ---@field cursor integer Position at which the pass continues.
 ---@field last integer? Position at which the current pass ends.
 local Retrier = {}
@@ -248,7 +248,7 @@ end
 function Retrier:call(key, ...)
   local start_ms = core.now_ms()
   -- A task has only one problem, and an existing failure takes precedence over a possible hang.
-  if not report_oldest(self) then
+  if self.oldest > #self.list or not report_oldest(self) then
     report_hang(self)
   end
   -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such
@@ -289,14 +289,17 @@ local function end_pass(self)
   if due_ms then
     due_ms = math.max(due_ms, core.now_ms() + RETRY_MIN_MS)
   end
-  self.due_ms = due_ms
+  self.due_ms = due_ms or false
 end
 
 --- Repeats at most one failed call. Returns the time in ms until retry() is due again, or nil for
 --- never.
 function Retrier:retry()
+  if not self.due_ms then
+    return nil
+  end
   local now_ms = core.now_ms()
-  if self.due_ms and now_ms >= self.due_ms then
+  if now_ms >= self.due_ms then
     self.last = self.last or #self.list -- New failures must not prolong the pass.
     for i = self.cursor, self.last do
       local failure = self.list[i]
@@ -327,7 +330,8 @@ function callback.retrier(where, fn, set_due, wrapper)
     where = where,
     fn = fn,
     wrapper = wrapper,
-    set_due = set_due,
+    set_due = set_due or false, -- Unlike nil, false is found without a look at the metatable.
+    due_ms = false,
     failed = {},
     list = {},
     oldest = 1,

@@ -21,7 +21,8 @@ local WRITES_MAX = 10000 -- Further writes are not traced until the function has
 ---@class feedback.Detector
 ---@field task mk.Task The task that makes the calls.
 ---@field fn function The function whose line is reported.
----@field call feedback.Call The latest call.
+---@field call feedback.Call|false The latest call, unless its record has yet to be created.
+---@field key string? The key of such a call.
 ---@field writes { index: integer, call: feedback.Call }[] Queue of the function's writes. A write is dropped
 --- once a change with a higher log index has been received.
 ---@field first integer Position of the oldest write.
@@ -87,6 +88,17 @@ function Detector:receive(key, index)
   end
 end
 
+--- Combines begin_call() and receive() for a call that handles one change.
+function Detector:begin_single_call(key, index)
+  if self.first <= self.last then
+    self:begin_call()
+    self:receive(key, index)
+  else -- The change cannot be an echo, and most calls never write, so the record can wait.
+    self.call = false
+    self.key = key
+  end
+end
+
 -- Queues the write of a successful command. Returns the results of core.request() unchanged.
 local function note_write(self, call, result, ...)
   local index = type(result) == "table" and result.index
@@ -104,6 +116,7 @@ function feedback.propose(...)
   if not detector then
     return core.request(...)
   end
+  detector.call = detector.call or { causes = { [detector.key] = NO_ECHO }, has_news = true }
   -- A task that a call has spawned can outlast it, and must not be taken for a later call.
   local current = core.current()
   if current ~= detector.task then

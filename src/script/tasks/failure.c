@@ -518,7 +518,7 @@ void failure_set_callback_problem(struct task *task, const struct callback_probl
     }
     /* As in uncaught_handle(), these tasks must not affect the node's health. */
     if (problem != NULL && task->client != CLIENT_ANONYMOUS && task->client != CLIENT_CONSOLE) {
-        task->callback_problem = NEW(struct callback_problem);
+        task->callback_problem = alloc_bytes(sizeof *problem);
         *task->callback_problem = *problem;
         LIST_INSERT_HEAD(&task->app->host->callback_problems, task->callback_problem, link);
     }
