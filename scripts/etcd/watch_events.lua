@@ -107,20 +107,13 @@ local shared = { responses = {} }
 
 -- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
 local function decode_change(queued)
-  local decoded = core.decode_change(queued.encoded, KEEP_VALUES_ENCODED)
-  if not decoded then
+  local change = core.decode_event(queued, KEEP_VALUES_ENCODED)
+  if not change or change.type == "set" and type(change.value) ~= "string" then
     return nil
   end
-  for _, side in ipairs { "after", "before" } do
-    if decoded[side] and type(decoded[side].value) ~= "string" then
-      return nil
-    end
+  if change.previous and type(change.previous.value) ~= "string" then
+    return nil
   end
-  local change = decoded.after or {}
-  change.type = decoded.after and "set" or "delete"
-  change.key = decoded.key
-  change.index = decoded.index
-  change.previous = decoded.before
   return change
 end
 
@@ -133,7 +126,7 @@ function watch_events.decode_shared(source)
   local changes = {}
   local bytes = 0
   for i, queued in ipairs(source) do
-    bytes = bytes + #queued.encoded
+    bytes = bytes + #queued
     if bytes > SHARED_BYTES_MAX then
       return nil
     end

@@ -547,8 +547,21 @@ enum err value_read(lua_State *L, struct reader *r, const struct value_limits *l
     return r->err;
 }
 
-/* Returns the outcome of reading a value that should extend to the end of the input. */
-static enum err check_end(const struct reader *r, struct errmsg *errmsg)
+enum err value_read_into(lua_State *L, struct reader *r, const struct value_limits *limits,
+                         size_t *memory_bytes)
+{
+    struct decoder d = make_decoder(L, r, limits, *memory_bytes);
+    const int top = lua_gettop(L);
+    luaL_checkstack(L, 4, NULL);
+    const uint32_t count = read_map(r);
+    if (!charge_memory(&d, count, COST_PAIR) || !read_pairs_into(&d, count, d.depth_max - 1)) {
+        lua_settop(L, top);
+    }
+    *memory_bytes = d.memory_bytes;
+    return r->err;
+}
+
+enum err value_check_end(const struct reader *r, struct errmsg *errmsg)
 {
     enum err e = r->err;
     if (e == ERR_OK && reader_left(r) > 0) {
@@ -578,7 +591,7 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
     if (value_read(L, &r, limits, &memory_bytes) == ERR_OK && reader_left(&r) > 0) {
         lua_pop(L, 1);
     }
-    return check_end(&r, errmsg);
+    return value_check_end(&r, errmsg);
 }
 
 /* ---- decoding in steps --------------------------------------------------------------------- */
@@ -690,5 +703,5 @@ enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_
         return err_format(errmsg, ERR_INVALID, "duplicate key in an object with %u keys",
                           b->levels[b->depth - 1].count);
     }
-    return *is_done || r->err != ERR_OK ? check_end(r, errmsg) : ERR_OK;
+    return *is_done || r->err != ERR_OK ? value_check_end(r, errmsg) : ERR_OK;
 }

@@ -144,6 +144,12 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
 enum err value_read(lua_State *L, struct reader *r, const struct value_limits *limits,
                     size_t *memory_bytes);
 
+/* Like value_read(), but adds the pairs of the next map to the table on top of the stack. [-0, +0, m] */
+enum err value_read_into(lua_State *L, struct reader *r, const struct value_limits *limits,
+                         size_t *memory_bytes);
+/* Returns the outcome of reading a value that should extend to the end of the input. */
+enum err value_check_end(const struct reader *r, struct errmsg *errmsg);
+
 /* Performs value_decode() in steps. Zero-initialize it and set reader. */
 struct value_builder {
     struct reader reader;

@@ -49,9 +49,9 @@ local NO_LAST_INDEX <const> = nil
 local SKIP_NO_CHANGES <const> = 0 -- the `history_skip` of a reader that has received nothing yet
 
 local open_watches = dispatcher.watches
--- false while the change's log entry is still being dispatched
-local is_readable = dispatcher.is_readable
 local dequeue = queues.pop
+local call_atomic, decode_event, reset_budget =
+  core.call_atomic, core.decode_event, core.reset_budget
 
 local END_REPORTS_MAX = 100
 local IGNORED_END = "watch:next has reported the end of this watch %d times (%s); "
@@ -72,7 +72,7 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 ---@field failure table|false Error that ends the watch.
 ---@field ready table Event that wakes the reader.
 ---@field must_retry boolean? True if the last request has failed with a temporary error.
----@field generation integer? If the reader acts for a user, the value of core.users_generation() at the
+---@field generation integer|false If the reader acts for a user, the value of core.users_generation() at the
 --- last permission check. That counter changes whenever the users may have changed.
 ---@field registration userdata Result of core.watch_prefix().
 ---@field registered_index integer First index for which the follower receives the changes of the prefix.
@@ -90,12 +90,14 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 ---@field capacity integer Queue length beyond which the watch falls behind.
 ---@field from integer First index whose changes go to the queue.
 ---@field has_start boolean True if the caller has given from_index.
----@field pending_index integer? Last index for which the dispatcher has decided to wake the reader.
+---@field to_wake table|false The list in which the dispatcher has noted that it must wake the reader.
 ---@field idle_from integer|false First index that `deliver` may receive, while the reader is idle.
---- Private options, which bundled:etcd passes to set_options():
+--- Private options, which bundled:etcd and mk.kv.follow pass to set_options():
 ---@field first_key string? See read_changes().
 ---@field end_key string?
----@field keeps_values_encoded boolean? True to leave stored tables in MessagePack.
+---@field keeps_values_encoded boolean True to leave stored tables in MessagePack.
+---@field omits_previous boolean True to leave `previous` out of events, and to set `last_change`.
+---@field last_change string|false The change of the latest "set" event, unless that was a listed key.
 ---@field deliver function? Receives new changes in the follower's task while the reader is idle, which
 --- saves a task switch. It returns "sent" (do not queue them), "held" (queue them without waking
 --- the reader) or nil (queue them and wake the reader).
@@ -455,23 +457,25 @@ end
 
 -- ---- reading ------------------------------------------------------------------------------------
 
--- A *change* is { index, encoded }, as the queue holds it. An *event* is what the reader receives.
+-- A *change* is a string of MessagePack, as the queue holds it. An *event* is what the reader
+-- receives.
 
--- Returns the event for an encoded change, or fails the watch and returns nil.
-local function decode_or_fail(watch, queued_change)
-  -- If the decoder raises an error, `change` is that error.
-  local ok, change, err =
-    pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
-  if not ok or not change then
-    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
+-- Returns the event for a change, or fails the watch and returns nil.
+local function decode_or_fail(watch, change)
+  -- If the decoder raises an error, `event` is that error.
+  local ok, event, err =
+    pcall(decode_event, change, watch.keeps_values_encoded, watch.omits_previous)
+  if not ok or not event then
+    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(event))
     return nil
   end
-  local event = change.after or {}
-  event.type = change.after and "set" or "delete"
-  event.previous = change.before
-  event.index = change.index
-  event.key = change.key
   return event
+end
+
+-- Returns true if the queue has a change whose log entry has been dispatched completely.
+local function is_readable(queue)
+  local index = queue.index
+  return index and index < dispatcher.unreadable_from
 end
 
 -- Returns true if the listing already reflects the event. Each page was read at its own index. The
@@ -517,18 +521,17 @@ function Watch:is_entry_complete(index)
   -- The entry's remaining changes are in the history batch or the queue. A change that the listing
   -- reflects will not be delivered, so it does not count.
   while self.history and self.history.index == index do
-    if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
+    if not self.pages or not is_redundant(self, self.history.batch:encoded()) then
       return false
     end
     core.call_atomic(catch_up.advance, self)
   end
-  local queue = self.queue
-  local position = queue.first
-  while queue[position] and queue[position].index == index do
-    if not is_redundant(self, queue[position]) then
+  for queued_index, change in queues.iterate(self.queue) do
+    if queued_index ~= index then
+      break
+    elseif not is_redundant(self, change) then
       return false
     end
-    position = position + 1
   end
   return not self.closed
 end
@@ -563,15 +566,35 @@ local function take_item(watch)
   local history = watch.history
   local queue = watch.queue
   if history then
-    local change = { index = history.index, encoded = history.batch:encoded() }
+    local change = history.batch:encoded()
     catch_up.advance(watch)
     return "change", change
   elseif watch.listed then
     return "event", take_listed_event(watch)
-  elseif queue.first <= queue.last and is_readable(queue[queue.first]) then
+  elseif is_readable(queue) then
+    -- The watch needs the history or a listing again only after this queue has been discarded.
+    queue.is_only_source = not watch.pages
     return "change", dequeue(queue)
   end
   return "none"
+end
+
+-- Returns the next event of a watch that is only reading its queue, or else nil. A busy watch spends
+-- most of its time here.
+local function take_queued_event(watch)
+  local queue = watch.queue
+  if not queue.is_only_source or not is_readable(queue) or watch.failure then
+    return nil
+  elseif watch.generation and needs_authorization(watch) then
+    return nil
+  end
+  local change = call_atomic(dequeue, queue)
+  local event = decode_or_fail(watch, change)
+  if event then
+    watch.last_change = watch.omits_previous and change
+    event.last = queue.index ~= event.index
+  end
+  return event
 end
 
 -- Waits until the watch may have work to do. Returns false if until_ms passes first.
@@ -596,8 +619,12 @@ end
 -- Waits up to ms for the next event. Returns nil if the watch is closed, or nil and an error on
 -- timeout or failure.
 function Watch:next(ms)
-  local until_ms = core.until_ms(ms)
-  core.reset_budget()
+  local until_ms = ms ~= nil and core.until_ms(ms) or nil
+  reset_budget()
+  local queued_event = take_queued_event(self)
+  if queued_event then
+    return queued_event
+  end
   while not self.closed do
     self.ready:clear() -- This precedes the checks, so that wait_ready() misses no later change.
     if self.failure then
@@ -616,6 +643,7 @@ function Watch:next(ms)
     else
       self.must_retry = false
       local kind, item = core.call_atomic(take_item, self)
+      self.last_change = self.omits_previous and kind == "change" and item
       if kind == "event" then
         return item
       elseif kind == "change" then
@@ -644,9 +672,13 @@ end
 function Watch:set_options(opts)
   self.first_key = opts.first_key
   self.end_key = opts.end_key
-  self.keeps_values_encoded = opts.keeps_values_encoded
+  self.keeps_values_encoded = opts.keeps_values_encoded or false
+  self.omits_previous = opts.omits_previous or false
   self.watcher = opts.watcher
   self.deliver = opts.deliver
+  if opts.deliver then
+    dispatcher.makes_offers = true
+  end
 end
 
 -- Returns true if the next event can come only from the queue.
@@ -661,14 +693,13 @@ end
 -- Clears `ready`, and returns true if the reader has nothing to do. If its queue is also empty,
 -- sets `idle_from`, which allows new changes to go to `deliver`.
 local function prepare_to_wait(watch)
-  local change = watch.queue[watch.queue.first]
   watch.ready:clear()
   watch.idle_from = false
   if not is_following(watch) then
     return false
   end
-  if change then
-    return not is_readable(change)
+  if watch.queue.index then
+    return not is_readable(watch.queue)
   end
   if watch.deliver then
     watch.idle_from = watch.from
@@ -693,7 +724,7 @@ function Watch:peek_held()
   if not is_following(self) then
     return nil
   end
-  return self.queue.held
+  return self.queue.held or nil
 end
 
 -- Removes the changes that peek_held() has returned.
@@ -719,11 +750,7 @@ local function first_unread_index(watch)
   if not is_following(watch) then
     return nil
   end
-  local change = watch.queue[watch.queue.first]
-  if change then
-    return change.index
-  end
-  return math.max(follower.queued_until, watch.registered_index)
+  return watch.queue.index or math.max(follower.queued_until, watch.registered_index)
 end
 
 -- Returns a log index up to which next() has returned every change, or nil while the watch is
@@ -809,8 +836,12 @@ local function open_watch(prefix, opts)
     capacity = QUEUE_MAX,
     end_reports = 0,
     failure = false,
-    generation = generation,
+    generation = generation or false,
     idle_from = false,
+    keeps_values_encoded = false,
+    last_change = false,
+    omits_previous = false,
+    to_wake = false,
     ready = task.event(),
     must_list = opts.initial or false,
   }, Watch)

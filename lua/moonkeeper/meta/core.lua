@@ -97,6 +97,10 @@ function core.call_failed(...) end
 ---@return any ...
 function core.cancel_children(...) end
 
+-- change_index(encoded) -> log index. (src/script/api/changes.c)
+---@return any ...
+function core.change_index(...) end
+
 -- changes(prefix, from, wait_ms, [first_key], [end_key], [last], [batch_bytes]) -> Batch, next index,
 -- compacted | nil, err. The caller closes the batch. If compacted is true, the changes before the next
 -- index are lost. A nil prefix selects the prefixes that were passed to watch_prefix(). first_key and
@@ -192,10 +196,10 @@ function core.current_lead(...) end
 ---@return any ...
 function core.declare_work(...) end
 
--- decode_change(encoded, keeps_values_encoded) -> {index, key, after, before} | nil, err.
+-- decode_event(encoded, keeps_values_encoded, omits_previous) -> mk.KvEvent without `last` | nil, err.
 -- (src/script/api/changes.c)
 ---@return any ...
-function core.decode_change(...) end
+function core.decode_event(...) end
 
 -- decode_records(bytes) -> value | nil, err. Like mk.msgpack.decode, but see
 -- value_limits.keeps_values_encoded. (src/script/api/api.h)

@@ -58,7 +58,7 @@ local function changes(c, id, from, prefix, first_key, end_key)
       local batch <close>, next_index, is_compacted = assert(core.changes(%q, from, 0, %q, %q))
       if is_compacted then return "compacted" end
       for index in batch.next, batch do
-        found[#found + 1] = index .. ":" .. core.decode_change(batch:encoded()).key
+        found[#found + 1] = index .. ":" .. core.decode_event(batch:encoded()).key
       end
       from = next_index
     until from > last

@@ -150,6 +150,75 @@ t.describe("watches", function()
   end
 
   slow_test(
+    "watches of overlapping prefixes receive a burst of entries once, in order and whole",
+    [[
+    local first = assert(mk.kv.set("start", 1)).index + 1
+    local starts = { [""] = first, a = first + 7, ab = first, b = first + 30, abc = first + 31 }
+    local readers, entries = {}, {}
+    for prefix, from in pairs(starts) do
+      readers[prefix] = mk.task.spawn(function()
+        local watch <close>, seen = mk.kv.watch(prefix, { from_index = from }), {}
+        for ev in function() return watch:next(200) end do
+          seen[#seen + 1] = ("%d %s %s"):format(ev.index, ev.key, ev.last)
+        end
+        return table.concat(seen, ",")
+      end)
+    end
+    mk.task.sleep(10)
+    mk.task.scope(function()
+      for _ = 1, 60 do
+        mk.task.spawn(function()
+          local keys, ops = {}, {}
+          for i = 1, math.random(3) == 1 and math.random(100) or 1 do
+            keys[i] = ({ "a", "ab", "abc", "b" })[math.random(4)] .. i
+          end
+          table.sort(keys)
+          for i, key in ipairs(keys) do ops[i] = { op = "set", key = key, value = ("x"):rep(300) } end
+          entries[assert(mk.kv.txn(ops)).index] = keys
+        end)
+      end
+    end)
+    local wrong = {}
+    for prefix, from in pairs(starts) do
+      local want = {}
+      for index = from, mk.raft.status().last_applied do
+        local keys = {}
+        for _, key in ipairs(entries[index] or {}) do
+          if key:sub(1, #prefix) == prefix then keys[#keys + 1] = key end
+        end
+        for i, key in ipairs(keys) do want[#want + 1] = ("%d %s %s"):format(index, key, i == #keys) end
+      end
+      if #want == 0 or readers[prefix]:join() ~= table.concat(want, ",") then wrong[#wrong + 1] = prefix end
+    end
+    return table.concat(wrong, ",") .. #wrong
+  ]],
+    "0"
+  )
+
+  t.it("follow repeats a failed call with the table that was stored", function()
+    local c <close> = t.cluster { n = 1 }
+    c:allow_errors "expected failure"
+    c:start()
+    local seen = t.ok(c:wait_leader():eval [[
+    local seen = {}
+    assert(mk.kv.set("w/listed", { n = 1 }))
+    mk.task.spawn(mk.kv.follow, "w/", function(name, value)
+      if name then
+        seen[name] = (seen[name] or "") .. value.n
+        value.n = 9
+        assert(#seen[name] == 3, "expected failure")
+      end
+    end)
+    mk.task.sleep(10)
+    assert(mk.kv.set("w/a", { n = 2 }))
+    assert(mk.kv.set("w/b", { n = 3 }))
+    mk.task.sleep(3000)
+    return seen
+  ]])
+    t.eq(seen, { listed = "111", a = "222", b = "333" })
+  end, { modes = { "sim" } })
+
+  slow_test(
     "a slow reader continues from the history, even within a transaction",
     [[
     local watch <close> = mk.kv.watch "w/"
@@ -261,10 +330,12 @@ t.describe("watches", function()
     QUEUES
       .. [[
     local watches, queued = open("w/", 10000), 0
-    for i = 1, 40 do assert(mk.kv.set("w/", i)) end
     local last = mk.kv.watch "last"
-    assert(mk.kv.set("last", 1))
-    assert(last:next())
+    for i = 1, 40 do -- Changes that are dispatched together would share a reference.
+      assert(mk.kv.set("w/", i))
+      assert(mk.kv.set("last", i))
+      assert(last:next())
+    end
     for _, watch in ipairs(watches) do
       if watch:progress() then queued = queued + 1 end
     end

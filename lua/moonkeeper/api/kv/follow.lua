@@ -11,6 +11,8 @@ local names = require "moonkeeper.util.names"
 local open_watch = require "moonkeeper.api.watch"
 
 local RETRY_MS = 500
+local DECODE_VALUES <const> = false
+local OMIT_PREVIOUS <const> = true
 local LISTING = false -- The retrier identifies the call fn(nil), which ends a listing, by this key.
 
 -- Returns the names that were delivered earlier, but are missing from a complete listing.
@@ -63,29 +65,38 @@ function DeferCheck:__close()
   end
 end
 
--- Returns a function that returns the value, or a copy of it in later calls. A failed call of the
--- script's function may have changed the table that it received.
-local function new_value_source(value)
-  local encoded
+-- Returns a function that returns a table, or a copy of it in later calls. A failed call of the
+-- script's function may have changed the table that it received. `change` is the encoded change
+-- that contains the table, or false.
+local function new_table_source(value, change)
+  local encoded = not change and core.msgpack.encode(value)
+  local is_taken = false
   return function()
-    if encoded then
-      return (core.msgpack.decode(encoded))
+    if not is_taken then
+      is_taken = true
+      return value
+    elseif change then
+      return assert(core.decode_event(change, DECODE_VALUES, OMIT_PREVIOUS)).value
     end
-    encoded = type(value) == "table" and core.msgpack.encode(value)
-    return value
+    return (core.msgpack.decode(encoded))
   end
 end
 
--- Calls the script's function for a key, or with a nil name for the end of a listing.
-local function call_script(fn, name, get_value, version)
-  local result, err
-  if name then
-    result, err = fn(name, get_value(), version)
-  else
-    result, err = fn(nil)
+-- Returns a function that calls the script's function for a key, or with a nil name for the end of a
+-- listing. Its `get_table` replaces a value that is a table.
+local function wrap_script(fn)
+  return function(name, value, version, get_table)
+    local result, err
+    if name then
+      result, err = fn(name, get_table and get_table() or value, version)
+    else
+      result, err = fn(nil)
+    end
+    if result then
+      guarded_result.check(result, err)
+    end
+    return result, err
   end
-  guarded_result.check(result, err)
-  return result, err
 end
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
@@ -96,14 +107,16 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
   if not watch then
     error(err, 0)
   end
+  watch:set_options { omits_previous = OMIT_PREVIOUS }
   local listed = {} -- names in the current listing; nil after the listing is complete
   local function update(name, value, version)
     if versions[name] == version then
       return
     end
     versions[name] = version
+    local get_table = type(value) == "table" and new_table_source(value, watch.last_change)
     -- The name is both the retrier's key and fn's first argument.
-    retrier:call(name, name, new_value_source(value), version)
+    retrier:call(name, name, value, version, get_table)
     defer_check:after_call()
   end
   while true do
@@ -114,7 +127,9 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
     end
     -- Repetitions and changes alternate, so that neither can hold up the other.
     local next_retry_in_ms = retrier:retry()
-    defer_check:after_call()
+    if next_retry_in_ms then
+      defer_check:after_call()
+    end
     local event, watch_err = watch:next(next_retry_in_ms)
     if not event then
       local is_retry_due = watch_err and watch_err.code == "timeout"
@@ -135,8 +150,7 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
       if listed then
         listed[name] = true
       end
-      detector:begin_call()
-      detector:receive(name, event.index)
+      detector:begin_single_call(name, event.index)
       update(name, event.value, event.version)
     end
   end
@@ -151,9 +165,7 @@ return function(prefix, fn, opts)
   end
   names.refuse_options(opts, "follow(prefix, fn)", "remove them, or use mk.kv.watch", 2)
   local versions = {}
-  local retrier <close> = callback.retrier("watch of " .. prefix, fn, nil, function(...)
-    return call_script(fn, ...)
-  end)
+  local retrier <close> = callback.retrier("watch of " .. prefix, fn, nil, wrap_script(fn))
   local detector <close> = feedback.new(fn)
   local defer_check <close> = new_defer_check(fn)
   while true do

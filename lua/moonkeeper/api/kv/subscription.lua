@@ -108,13 +108,8 @@ local function decode_item(item)
   if item.dropped then
     return { type = "gap", count = item.dropped }
   end
-  local change, err = core.decode_change(item.change)
-  if not change then
-    return { type = "set", version = item.index, err = err }
-  end
-  local event = change.after or {}
-  event.type = change.after and "set" or "delete"
-  return event
+  local event, err = core.decode_event(item.change)
+  return event or { type = "set", version = item.index, err = err }
 end
 
 local function decode_batch(name, items)

@@ -85,12 +85,7 @@ function catch_up.fall_behind(watch, first, last)
   if not watch.history_index then
     -- The history starts at the oldest discarded change. The reader may have taken a part of its
     -- log entry.
-    local index = first
-    if queue.first <= queue.last then
-      index = queue[queue.first].index
-    end
-    local skip = queue.taken_index == index and queue.taken or 0
-    catch_up.start(watch, index, skip)
+    catch_up.start(watch, queue.index or first, queue.taken)
   end
   watch.queue = queues.discard(queue)
   watch.from = last + 1
