@@ -416,7 +416,10 @@ function Queue:wait(id, ms)
   local until_ms = core.until_ms(ms) or math.huge
   local args = identify(id)
   args.finished = true -- The reply has no `id` until the run has finished.
-  local run, err = query_run(self, args)
+  -- The time limit of a short wait must not apply to the first look at the run.
+  local is_long_wait = until_ms - core.now_ms() >= WAIT_MS
+  local opts = is_long_wait and { changed_from = UNFINISHED_VERSION, timeout_ms = WAIT_MS } or nil
+  local run, err = query_run(self, args, opts)
   while not run or not run.id do
     if err and is_final_error(err) then
       return nil, err

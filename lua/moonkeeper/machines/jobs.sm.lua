@@ -24,6 +24,7 @@
 -- Each st.queues[name] has these members:
 --
 --   version                 log index of the last change, for blocking queries
+--   poll_version            the same for the changes that concern executors; see exchange()
 --   info                    { sequence, limits, pools, hand, app, epoch }: see define() and list_kinds()
 --   kinds[name]             policy, counters and failures
 --   changes[number]         names of the kinds, in order of their last change
@@ -177,6 +178,7 @@ end
 ---@field skips integer Number of runs that the command has skipped.
 ---@field reranked integer? Number of classes whose priority the command has changed.
 ---@field notices table[] See notify().
+---@field is_quiet boolean? True as long as the command may be quiet; see exchange().
 ---@field [string] table What edit_record() and edit_group() have returned, by table name and key.
 
 local function require_queue(st, name)
@@ -785,6 +787,7 @@ local function stop_run(ctx, id, run, outcome, reason)
     run.stop = { outcome = outcome, reason = reason }
   end
   worker_of(ctx, run.node).stops[id], ctx.runs[id] = run.token, run
+  ctx.is_quiet = nil
   local current = kind_of(ctx, run).current
   if current then
     current.is_stopping = true
@@ -900,6 +903,9 @@ local function save_context(ctx)
     end
   end
   queue.info, queue.version = ctx.info, ctx.meta.index
+  if not ctx.is_quiet or first_entry(queue.ranks) then
+    ctx.is_quiet, queue.poll_version = nil, ctx.meta.index
+  end
   record_size(ctx.st, ctx.name, ctx.info.pools)
 end
 
@@ -1737,7 +1743,7 @@ local function queue_command(fields, handle)
     local ctx = open_context(st, args.queue, meta)
     local reply = handle(ctx, args) or {}
     commit(ctx)
-    reply.notices = ctx.notices
+    reply.notices, reply.is_quiet = ctx.notices, ctx.is_quiet
     return reply
   end
 end
@@ -1889,13 +1895,17 @@ local function claim(ctx, worker, args)
 end
 
 -- { node, slots, results, version, wanted = { { class, count, lease }, ... }, void }
---   -> { version, claimed }
+--   -> { version, claimed, is_quiet }
 --
 -- Records results, and claims runs if `version` is that of the node's last exchange. A delayed or repeated
 -- request therefore claims nothing. `void` is the `version` of a request whose reply the node has missed.
+--
+-- An exchange is *quiet* if it keeps the node's slots, asks no attempt to stop, and leaves no run ready.
+-- It then gives no executor anything to do, and does not change `poll_version`.
 local function exchange(ctx, args)
   local worker = worker_of(ctx, args.node)
   local claimed
+  ctx.is_quiet = worker.slots == args.slots
   report(ctx, args)
   local claims = worker.claims
   if claims and claims.version == args.void then
@@ -2592,6 +2602,10 @@ return {
 
     version = function(st, args)
       return { version = (st.queues[args.queue] or {}).version or 1 }
+    end,
+    poll_version = function(st, args)
+      local queue = st.queues[args.queue] or {}
+      return { version = queue.poll_version or queue.version or 1 }
     end,
     owners = list_owners,
     poll = queue_query("node limit after all", poll),

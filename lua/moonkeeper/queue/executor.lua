@@ -65,6 +65,8 @@ local STOPPED = { outcome = "interrupted" }
 ---@field sessions table<string, queue.Session> Sessions by their encoded terms.
 ---@field claiming table<queue.Session, true> Sessions whose leases are named in an unanswered claim.
 ---@field version integer? Version of this node's worker record after its last exchange.
+---@field is_quiet boolean? Whether that exchange has left no run to claim.
+---@field polled_version integer? The store's `poll_version` at the start of the last successful poll.
 ---@field unanswered_version integer? The `version` of an unanswered claim, which the next exchange voids.
 ---@field offered_slots integer? Number of slots in this node's worker record.
 ---@field batch_max integer Current limit on the results and claims of a command.
@@ -87,7 +89,7 @@ function Executor.new(queue)
     store = queue.store,
     definitions = queue.kinds.definitions,
     placement = Placement.new(),
-    wake = queue.store:listen(),
+    wake = queue.store.work_changed,
     progressed = task.event(),
     attempts = {},
     load = 0,
@@ -498,9 +500,14 @@ local function poll(self, slots)
   if pause_ms <= 0 then
     limit = math.max(0, count_claimable(self, slots)) + SPARE_CLASSES
   end
+  local poll_version = self.store.poll_version
   local page = self.store:peek("poll", { node = me, limit = limit })
   if not page then
     return {}, RESCAN_MS
+  end
+  self.polled_version = poll_version
+  if poll_version > self.version then
+    self.is_quiet = false
   end
   if page.stops and next(page.stops) then
     stop_attempts(self, page.stops)
@@ -531,6 +538,7 @@ local function accept_reply(self, reply, claims)
   -- Nothing yields from here on, so a drain or shutdown sees either the open request or its
   -- attempts.
   self.version = reply.version
+  self.is_quiet = reply.is_quiet
   self.unanswered_version = nil
   for _, attempt in ipairs(attempts) do
     self.attempts[attempt.number] = attempt
@@ -622,7 +630,8 @@ local function step(self)
   local slots = count_offered_slots(self)
   local claims = {}
   local wait_ms
-  if self:has_started() then
+  local is_still_quiet = self.is_quiet and self.store.poll_version == self.polled_version
+  if self:has_started() and not is_still_quiet then
     claims, wait_ms = poll(self, slots)
   end
   claims = select_valid_claims(self, claims)

@@ -1,7 +1,8 @@
 -- Access to one queue of the mk.jobs state machine, and the loops that react to its changes.
 --
 -- One blocking query watches the version of the queue and wakes all listeners. Each listener then
--- reads what it needs from this node's copy of the state.
+-- reads what it needs from this node's copy of the state. The executor must react at once, but only
+-- to some changes, so a second query watches those.
 local arguments = require "moonkeeper.queue.arguments"()
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.queue.concurrency_keys"
@@ -19,6 +20,9 @@ local NO_OPTIONS = {}
 ---@field name string Name of the queue.
 ---@field on_notice fun(notice: table)
 ---@field listeners mk.TaskEvent[]
+---@field listening mk.TaskEvent Set when a listener has become ready for the next change.
+---@field work_changed mk.TaskEvent Set when `poll_version` has changed.
+---@field poll_version integer Log index of the last change that concerns executors, or 0.
 ---@field connected mk.TaskEvent Set when the state machine is installed and this node has caught up.
 ---@field connected_ms integer? Time at which that happened.
 ---@field connected_index integer? Log index that this node had then applied.
@@ -32,6 +36,9 @@ function Store.new(name, on_notice)
     name = name,
     on_notice = on_notice,
     listeners = {},
+    listening = task.event(),
+    work_changed = task.event(),
+    poll_version = 0,
     connected = task.event(),
   }, Store)
 end
@@ -142,7 +149,7 @@ local function connect(self)
   self.connected:set()
 end
 
---- Returns an event that is set whenever the queue changes.
+--- Returns an event for loop() that is set whenever the queue changes.
 function Store:listen()
   local event = task.event()
   table.insert(self.listeners, event)
@@ -152,9 +159,16 @@ end
 --- Calls step() forever: again when `wake` is set, or after the delay that it returns. An error is
 --- retried.
 function Store:loop(wake, step, ...)
+  local is_listener = false
+  for _, event in ipairs(self.listeners) do
+    is_listener = is_listener or event == wake
+  end
   self.connected:wait()
   while true do
     wake:clear()
+    if is_listener then
+      self.listening:set()
+    end
     local ok, result = pcall(step, ...)
     if ok then
       wake:wait(result)
@@ -168,25 +182,46 @@ function Store:loop(wake, step, ...)
   end
 end
 
---- Installs or upgrades the state machine, and then notifies the listeners. Does not return.
-function Store:run()
-  connect(self)
+-- Calls on_change(self, version) whenever the version that a query returns has changed.
+---@param self queue.Store
+local function watch_version(self, query, on_change)
   local version
   -- loop() serves only to retry after errors and delays, so nothing sets its event.
   self:loop(task.event(), function()
     while true do
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
-      local reply = assert(self:query("version", {}, opts))
+      local reply = assert(self:query(query, {}, opts))
       if reply.version == version then
         -- While the node is stopping, queries return at once, and this loop would spin.
         return RETRY_MS
       end
       version = reply.version
-      for _, event in ipairs(self.listeners) do
-        event:set()
-      end
+      on_change(self, version)
     end
   end)
+end
+
+---@param self queue.Store
+local function wake_listeners(self)
+  self.listening:clear()
+  for _, event in ipairs(self.listeners) do
+    event:set()
+  end
+  -- The listeners pause between their steps, so most changes of a busy queue need no query.
+  self.listening:wait()
+end
+
+---@param self queue.Store
+local function wake_executor(self, version)
+  self.poll_version = version
+  self.work_changed:set()
+end
+
+--- Installs or upgrades the state machine, and then reports changes. Does not return.
+function Store:run()
+  connect(self)
+  task.spawn(watch_version, self, "poll_version", wake_executor)
+  watch_version(self, "version", wake_listeners)
 end
 
 --- Gives the options of a submission the names that the state machine uses.

@@ -88,6 +88,20 @@ local function operate(c, command, args)
   return count
 end
 
+it("a request to stop is obeyed even if it coincides with the result of another task", function()
+  local c <close> = start({ kinds = { endless = {}, brief = {} } }, 1)
+  c:program("endless", { stop_ms = 1 })
+  c:program("brief", { run_ms = 10 })
+  for delay_ms = 6, 16 do
+    local id = submit(c, "endless", 1)[1]
+    tasks.wait(c, id, "running")
+    submit(c, "brief", 1)
+    c:run_for(delay_ms)
+    tasks.cancel(c, id)
+    tasks.wait(c, id, "canceled", 500)
+  end
+end)
+
 t.describe("a submission", function()
   it("with an unknown or invalid field is rejected", function()
     local c <close> = start { kinds = { a = {} } }

@@ -71,6 +71,11 @@ function Client:exchange(node, is_stale)
     t.ok(not is_stale, "a stale request claims nothing")
     table.insert(self.claims, 1, { id = run.id, token = reply.version })
   end
+  -- Executors sleep through a quiet exchange, so it must leave them nothing to claim.
+  t.eq(self:query("poll_version", {}).version < reply.version, reply.is_quiet or false)
+  if reply.is_quiet then
+    t.eq(#self:query("poll", { limit = 1 }).classes, 0)
+  end
   return version, reply
 end
 
