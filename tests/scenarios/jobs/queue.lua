@@ -91,8 +91,9 @@ end
 it("a request to stop is obeyed even if it coincides with the result of another task", function()
   local c <close> = start({ kinds = { endless = {}, brief = {} } }, 1)
   c:program("endless", { stop_ms = 1 })
-  c:program("brief", { run_ms = 10 })
-  for delay_ms = 6, 16 do
+  c:program("brief", { run_ms = 50 })
+  c:disk(1, "slow", { ms = 20 }) -- The two commands are then often applied together.
+  for delay_ms = 40, 130, 10 do
     local id = submit(c, "endless", 1)[1]
     tasks.wait(c, id, "running")
     submit(c, "brief", 1)
