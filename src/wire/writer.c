@@ -51,11 +51,25 @@ void write_f64(struct buffer *b, double value)
     msgpack_pack_double(PACKER(b), value);
 }
 
-void write_str(struct buffer *b, struct bytes text)
+[[gnu::noinline]] static void write_any_str(struct buffer *b, struct bytes text)
 {
     ASSERT(text.size <= UINT32_MAX);
     msgpack_pack_str(PACKER(b), text.size);
     write_raw(b, text);
+}
+
+void write_str(struct buffer *b, struct bytes text)
+{
+    enum { CODE_FIXSTR = 0xa0, FIXSTR_BYTES_MAX = 31 };
+    /* Most strings are the names of fields, which need only one check for space. */
+    if (text.size > 0 && text.size <= FIXSTR_BYTES_MAX && b->capacity - b->size > text.size) {
+        uint8_t *dest = b->data + b->size;
+        b->size += 1 + text.size;
+        *dest = (uint8_t)(CODE_FIXSTR | text.size);
+        memcpy(dest + 1, text.data, text.size);
+    } else {
+        write_any_str(b, text);
+    }
 }
 
 void write_text(struct buffer *b, const char *text)
