@@ -248,7 +248,8 @@ end
 function Retrier:call(key, ...)
   local start_ms = core.now_ms()
   -- A task has only one problem, and an existing failure takes precedence over a possible hang.
-  if self.oldest > #self.list or not report_oldest(self) then
+  local has_no_failures = self.oldest > #self.list
+  if has_no_failures or not report_oldest(self) then
     report_hang(self)
   end
   -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such
@@ -256,6 +257,9 @@ function Retrier:call(key, ...)
   core.begin_call(key)
   local ok, err, text, trace = callback.try(callback.call, self.wrapper or self.fn, ...)
   if ok and not core.call_failed() then
+    if has_no_failures and not self.set_due then
+      return set_failing() -- This is all that forget() would do.
+    end
     return self:forget(key)
   end
   if ok then
