@@ -21,6 +21,8 @@ enum {
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
+    /* The watches of an app share one reply at a time, which must hold more than a round can write. */
+    WATCHER_REPLY_BYTES_MAX = 1 << 20,
     VISITED_MAX = 50000,        /* Includes changes that do not match the query. */
     ENTRY_BYTES_MAX = 16 << 20, /* Limit on one entry's changes, unless the history is larger. */
     /* A long poll reports its progress after this many bytes of changes have been recorded. */
@@ -410,7 +412,8 @@ static size_t count_reply_bytes(const struct history_scan *scan)
 static bool has_reached_limit(const struct history_scan *scan, const struct kv_change *next)
 {
     const struct kv_history_query *q = scan->q;
-    if (scan->matched >= REPLY_CHANGES_MAX || count_reply_bytes(scan) >= REPLY_BYTES_MAX ||
+    const size_t bytes_max = q->watcher != nullptr ? WATCHER_REPLY_BYTES_MAX : REPLY_BYTES_MAX;
+    if (scan->matched >= REPLY_CHANGES_MAX || count_reply_bytes(scan) >= bytes_max ||
         scan->visited > VISITED_MAX) {
         return true;
     }
