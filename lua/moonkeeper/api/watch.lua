@@ -579,8 +579,8 @@ local function take_item(watch)
   return "none"
 end
 
--- Returns the next event of a watch that is only reading its queue, or else nil. A busy watch spends
--- most of its time here.
+-- Returns the next event of a watch that is only reading its queue, or else nil. A busy watch
+-- spends most of its time here.
 local function take_queued_event(watch)
   local queue = watch.queue
   if not queue.is_only_source or not is_readable(queue) or watch.failure then

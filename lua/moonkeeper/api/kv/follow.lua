@@ -82,8 +82,8 @@ local function new_table_source(value, change)
   end
 end
 
--- Returns a function that calls the script's function for a key, or with a nil name for the end of a
--- listing. Its `get_table` replaces a value that is a table.
+-- Returns a function that calls the script's function for a key, or with a nil name for the end of
+-- a listing. Its `get_table` replaces a value that is a table.
 local function wrap_script(fn)
   return function(name, value, version, get_table)
     local result, err

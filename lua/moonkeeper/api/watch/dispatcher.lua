@@ -23,7 +23,7 @@ local has_unfetched_changes = catch_up.has_unfetched_changes
 local QUEUES_BYTES_MAX = 16 << 20 -- memory of all queues and their changes
 local QUEUES_BYTES_TRIMMED = 12 << 20 -- target size after that limit was exceeded
 local PART_CHANGES_MAX = 256
-local OFFER_CHANGES_MAX = 16 -- replaces that limit while changes may be offered; see offer_changes()
+local OFFER_CHANGES_MAX = 16 -- replaces that limit once changes may be offered
 local ALL_READABLE <const> = math.maxinteger
 
 local all = {} -- bag of the open watches
@@ -118,9 +118,9 @@ local function enqueue(watch, parcel, is_held)
 end
 
 -- bundled:etcd can send changes without switching to the reader's task. While the reader has
--- nothing to read, a part that is one whole entry is first offered to watch.deliver(watch, changes).
--- All watches of a prefix receive the same list. That function must not yield. It returns one of
--- these outcomes:
+-- nothing to read, a part that is one whole entry is first offered to
+-- watch.deliver(watch, changes). All watches of a prefix receive the same list. That function must
+-- not yield. It returns one of these outcomes:
 --   "sent"  The changes are not queued.
 --   "held"  The changes are queued, but the reader is not woken. The script must later call
 --           Watch:skip_held() or Watch:wake().
@@ -147,8 +147,8 @@ end
 ---@field [integer] watch.State[] The bags of the prefixes that the part concerns.
 ---@field [watch.State[]] string[] The encoded changes for each of these bags.
 
--- Delivers or queues a part, whose last change is at `last_index`. Adds each watch whose reader must
--- be woken to `to_wake`, unless it is already there.
+-- Delivers or queues a part, whose last change is at `last_index`. Adds each watch whose reader
+-- must be woken to `to_wake`, unless it is already there.
 ---@param part watch.Part
 local function dispatch_part(part, last_index, may_offer, to_wake)
   local users_generation = core.users_generation()
