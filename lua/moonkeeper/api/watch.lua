@@ -32,6 +32,7 @@ local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
 local dispatcher = require "moonkeeper.api.watch.dispatcher"
+local listing = require "moonkeeper.api.watch.listing"
 local names = require "moonkeeper.util.names"
 local queues = require "moonkeeper.api.watch.queue"
 local raft = require "moonkeeper.api.raft"
@@ -421,20 +422,11 @@ local function reauthorize(watch)
   return true
 end
 
--- Returns true if a listing must begin, or if the reader has consumed a page that is not the last.
-local function needs_page(watch)
-  if watch.must_list then
-    return true
-  end
-  local listed = watch.listed
-  return listed and not listed.is_last and listed.first > #listed.items
-end
-
 -- If a request must succeed before the next event is delivered, returns the function that makes it.
 local function find_due_request(watch)
   if needs_authorization(watch) then
     return reauthorize
-  elseif needs_page(watch) then
+  elseif listing.needs_page(watch) then
     return read_page
   elseif watch.history_index and not watch.history and not watch.listed then
     return read_history
@@ -478,41 +470,13 @@ local function is_readable(queue)
   return index and index < dispatcher.unreadable_from
 end
 
--- Returns true if the listing already reflects the event. Each page was read at its own index. The
--- first event that is newer than all pages discards them.
-function Watch:is_listed(event)
-  local pages = self.pages
-  if not pages then
-    return false
-  end
-  -- For example, the keys up to "m" were read at index 10, and the rest at 14. The listing then
-  -- reflects a change of "x" at 12, but not a change of "a" at 12.
-  if event.index > pages[#pages].index then
-    self.pages = nil -- All later events are also newer than the listing.
-    return false
-  end
-  -- A binary search finds the page that covers the key. It never examines the last page, which has
-  -- no `upto`.
-  local low = 1
-  local high = #pages
-  while low < high do
-    local middle = (low + high) // 2
-    if event.key <= pages[middle].upto then
-      high = middle
-    else
-      low = middle + 1
-    end
-  end
-  return event.index <= pages[low].index
-end
-
--- Like Watch:is_listed, for a change that is still encoded.
+-- Like listing.reflects(), for a change that is still encoded.
 local function is_redundant(watch, change)
   if not watch.pages then
     return false
   end
   local event = decode_or_fail(watch, change)
-  return event and watch:is_listed(event)
+  return event and listing.reflects(watch, event)
 end
 
 -- Returns true if no further event will be delivered for the log entry at `index`. To look ahead in
@@ -536,26 +500,6 @@ function Watch:is_entry_complete(index)
   return not self.closed
 end
 
--- Returns the next event of the listing, and removes it from the current page.
-local function take_listed_event(watch)
-  local listed = watch.listed
-  local item = listed.items[listed.first]
-  if not item then -- After any page but the last, next() would have requested another one.
-    watch.listed = nil
-    -- The first page is the oldest, so the whole listing reflects all changes up to its index.
-    return { type = "synced", index = watch.pages[1].index }
-  end
-  listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
-  listed.first = listed.first + 1
-  return {
-    type = "set",
-    key = item.key,
-    value = item.value,
-    version = item.version,
-    index = item.version,
-  }
-end
-
 -- Takes the next item. Returns "event" and an event from the listing, or "change" and a change from
 -- the history or the queue, or "none".
 local function take_item(watch)
@@ -570,7 +514,7 @@ local function take_item(watch)
     catch_up.advance(watch)
     return "change", change
   elseif watch.listed then
-    return "event", take_listed_event(watch)
+    return "event", listing.take_event(watch)
   elseif is_readable(queue) then
     -- The watch needs the history or a listing again only after this queue has been discarded.
     queue.is_only_source = not watch.pages
@@ -648,7 +592,7 @@ function Watch:next(ms)
         return item
       elseif kind == "change" then
         local event = decode_or_fail(self, item)
-        if event and not self:is_listed(event) then
+        if event and not listing.reflects(self, event) then
           event.last = self:is_entry_complete(event.index)
           return event
         end
