@@ -53,7 +53,21 @@ CASES = {
         True,
         f'mk.on("commit", {COUNT_SETS}, {{ fields = {{ "machine", "cmd" }} }})',
     ),
+    # After a gap, this script misses writes, and the benchmark fails.
+    "watch": (
+        "Watch of every key",
+        True,
+        'mk.task.spawn(function() for _ in mk.kv.watch "" do events = events + 1 end end)',
+    ),
+    # follow hides gaps, so this script reports a log index, which grows with each write.
+    "follow": (
+        "follow of every key",
+        True,
+        'mk.task.spawn(mk.kv.follow, "", function(_, _, version) events = math.max(events, version or 0) end)',
+    ),
 }
+# {case: highest acceptable CPU time per write, as a multiple of that without scripts}
+CPU_TARGETS = {"every": 1.7, "watch": 3, "follow": 3}
 LATENCY_SCRIPT = """
 mk.http.route("GET", "/commits", function()
   return { body = function(send)
@@ -136,10 +150,13 @@ def report_throughput(options, case):
         )
     ratios = [a[0] / b[0] for a, b in results]
     cpu, plain_cpu = (statistics.median(pair[side][1] for pair in results) for side in (0, 1))
+    cpu_ratio = statistics.median(a[1] / b[1] for a, b in results)
+    target = f" (target: at most {CPU_TARGETS[case]})" if case in CPU_TARGETS else ""
     print(
         f"{description:34}throughput {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
         f"of {statistics.median(b[0] for _, b in results):.0f}/s; "
-        f"CPU per write {cpu:.1f} µs, without scripts {plain_cpu:.1f} µs",
+        f"CPU per write {cpu:.1f} µs, without scripts {plain_cpu:.1f} µs, "
+        f"ratio {cpu_ratio:.2f}{target}",
         flush=True,
     )
 

@@ -104,6 +104,11 @@ for id = 2, 3 do
 end
 os.exit()"""
 SINGLETONS = 'for i = 1, 1000 do mk.singleton("s" .. i, function() events = events + 1 end) end'
+EMPTY_TASKS = """for i = 1, %d do
+  queue = mk.queue("q" .. i)
+  queue:define("empty", { run = function() end })
+end"""
+TASK_TARGET = 7  # highest acceptable cost of a task, which needs three log entries, in writes
 SETTLE_SECONDS = 20  # New holders write a record when they have become stable.
 
 
@@ -365,6 +370,19 @@ def report_singletons(options):
         )
 
 
+def report_task(options):
+    task = 'assert(queue:wait((assert(queue:submit "empty"))))'
+    for queues in 1, 20:
+        with cluster_with(options.binary, EMPTY_TASKS % queues) as cluster:
+            measure_lua(cluster, task, 10)  # Each node obtains its lease.
+            compare(
+                options,
+                f"Task, against a write (target: at most {TASK_TARGET}); queues: {queues}",
+                lambda: measure_lua(cluster, task, 200),
+                lambda: measure_lua(cluster, 'assert(mk.kv.set("k", i))', 1000),
+            )
+
+
 ROWS = {
     "append": report_append,
     "tables": report_tables,
@@ -372,6 +390,7 @@ ROWS = {
     "fan-out": report_fan_out,
     "etcd": report_etcd,
     "transfer": report_transfer,
+    "task": report_task,
     "singletons": report_singletons,
 }
 
