@@ -297,7 +297,7 @@ static void unrelated_writes_neither_run_a_long_poll_nor_cause_a_gap(void **ctx)
 
     const unsigned long long last = node_last_applied(node_of(c, 0));
     char progress[64];
-    snprintf(progress, sizeof progress, "{\"changes\":[],\"next\":%llu}", last + 1);
+    snprintf(progress, sizeof progress, "{\"next\":%llu,\"changes\":[]}", last + 1);
     rig_await(c, &idle.reply, 20 * SECOND);
     assert_reply(idle.reply, progress);
     assert_int_equal(idle.runs, 1);
