@@ -11,7 +11,6 @@ import contextlib
 import http.client
 import os
 import pathlib
-import re
 import select
 import shutil
 import statistics
@@ -184,9 +183,7 @@ def measure_audit(cluster, seconds, has_hook):
 
 
 def report_audit(options):
-    source = re.search(
-        r"(?s)-- audit\.lua\n(.*?)```", (SOURCE / "lua/guide/reacting.md").read_text()
-    )[1]
+    source = (SOURCE / "lua/examples/audit/audit.lua").read_text()
     with tempfile.TemporaryDirectory() as directory:
         wrapper = [os.path.join(directory, "delay_syncs"), str(AUDIT_SYNC_US)]
         subprocess.run(

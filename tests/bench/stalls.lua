@@ -1,5 +1,5 @@
 -- Measures, in simulation, the longest stall that each kind of work survives with its default
--- lease, and its failover time after a host failure. conf/guide/timeouts.md has the results.
+-- lease, and its failover time after a host failure. README.md has the results.
 --
 --   ./do bench stalls
 package.path = "tests/scenarios/?.lua;" .. package.path

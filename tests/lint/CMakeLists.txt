@@ -4,6 +4,7 @@ add_test(NAME lint/scenario_api COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/scen
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/dependencies COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/dependencies.py)
 add_test(NAME lint/released_names COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/released_names.py $<TARGET_FILE:moonkeeper>)
+set_tests_properties(lint/released_names PROPERTIES LABELS real) # It needs the Git history.
 add_test(NAME lint/test_released_names COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/test_released_names.py)
 add_test(NAME lint/variables COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/variables.py $<TARGET_FILE:moonkeeper>)
 add_test(NAME lint/call_layers COMMAND_EXPAND_LISTS

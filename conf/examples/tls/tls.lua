@@ -8,8 +8,9 @@
 -- Then point nginx's ssl_certificate and ssl_certificate_key at the two files.
 --
 -- The templates form one update, so `reload` and `serial` of the first apply to both. `reload` runs
--- when both files are installed, so it can validate the pair. With `serial`, a bad pair stops at the
--- first running nginx. Allow about 5 s per host, which runs the reload and watches the unit for 2 s.
+-- when both files are installed, so it can validate the pair. With `serial`, a bad pair stops at
+-- the first running nginx. Allow about 5 s per host, which runs the reload and watches the unit
+-- for 2 s.
 
 -- systemctl only sends a signal, so the loop waits up to 5 s for a new nginx process (pgrep -n).
 local reload = {

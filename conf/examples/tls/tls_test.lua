@@ -1,5 +1,6 @@
--- Tests a renewal with the settings in tls.lua. Run `moonkeeper test tls_test.lua` in this directory.
--- Programs with the same argv[1] share a mock, so that of `sh` would also replace the job in renew.lua.
+-- Tests a renewal with the settings in tls.lua. Run `moonkeeper test tls_test.lua` in this
+-- directory. Programs with the same argv[1] share a mock, so that of `sh` would also replace the
+-- job in renew.lua.
 local t = require "moonkeeper.test"
 
 t.it("installs a renewed pair", function()

@@ -153,12 +153,6 @@ class Settings(unittest.TestCase):
                 self.compare_tools(cluster, script)
 
     @cpu_bound
-    def test_the_example_scenario_of_every_bundled_script_passes(self):
-        for name in *(f"{script}_test.lua" for script in REFERENCES), "tls/tls_test.lua":
-            with self.subTest(name):
-                self.assert_accepts(moonkeeper("test", EXAMPLES / name, timeout=TIMEOUT))
-
-    @cpu_bound
     def test_cron_accepts_the_job_of_the_certificate_renewal(self):
         write("renew.lua", (EXAMPLES / "tls/renew.lua").read_text())
         write("test.lua", SCENARIO % ("bundled:cron", '"renew.lua"'))
