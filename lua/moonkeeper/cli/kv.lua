@@ -8,6 +8,11 @@ local starts_with = require "moonkeeper.util.starts_with"
 local transfer = require "moonkeeper.cli.kv.transfer"
 
 -- The state machine enforces these two limits.
+-- A subscription records a transaction as a whole, so a larger one could exceed a small backlog.
+local RESTORE_BATCH_BYTES = 64 << 10
+local BACKLOG_POLL_MS = 50
+-- The errors of a transaction after which a part of it can succeed.
+local DIVIDING_CODES = { conflict = true, quota_exceeded = true }
 local KEY_BYTES_MAX = 1024
 local TTL_MIN_MS = 100
 local CELL_BYTES_MAX = 256
@@ -352,17 +357,31 @@ local function read_former_items(prefix, flags)
   return items
 end
 
+-- A value of the largest size does not fit a transaction, so this is a plain write. A restore can
+-- outrun a subscriber, so it waits for room in the backlog.
+local function create_one(op)
+  local args = { key = op.key, value = op.value, if_version = 0 }
+  local until_ms = cli.now_ms() + cli.timeout_ms()
+  while true do
+    local result, err = cli.request_machine("propose", "kv", "set", args)
+    if not err or err.code ~= "quota_exceeded" or cli.now_ms() >= until_ms then
+      return result, err
+    end
+    cli.sleep(BACKLOG_POLL_MS)
+  end
+end
+
 -- Applies a batch of creations, and returns their number. A key that another client has created in
 -- the meantime is skipped.
 local function create(ops)
   local result, err
-  if #ops == 1 then -- A value of the largest size does not fit a transaction.
-    local args = { key = ops[1].key, value = ops[1].value, if_version = 0 }
-    result, err = cli.request_machine("propose", "kv", "set", args)
+  if #ops == 1 then
+    result, err = create_one(ops[1])
   else
     result, err = cli.request_machine("propose", "kv", "txn", { ops = ops })
   end
-  if err and #ops > 1 and (err.code == "conflict" or batches.exceeds_limit(err)) then
+  local is_divisible = err and #ops > 1
+  if is_divisible and (DIVIDING_CODES[err.code] or batches.exceeds_limit(err)) then
     local first, second = batches.halve(ops)
     return create(first) + create(second)
   elseif err and err.code == "conflict" then
@@ -390,7 +409,7 @@ local function restore(args, flags)
       changes[#changes + 1] = batches.new_change(key, value == nil and mk.null or value)
     end
   end
-  local all_batches, growth_bytes = batches.divide(changes)
+  local all_batches, growth_bytes = batches.divide(changes, RESTORE_BATCH_BYTES)
   batches.check_quota("restore", growth_bytes)
   for _, batch in ipairs(all_batches) do
     restored = restored + create(batch)

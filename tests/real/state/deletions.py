@@ -179,6 +179,26 @@ class Deletions(unittest.TestCase):
         self.assertLess(node.status()["commit_index"] - before, 20)
         self.assertEqual(self.values(), values | {"a/7": "kept"})
 
+    def test_restore_waits_for_a_subscriber_with_a_small_backlog(self):
+        values = {f"a/{i}": "x" * 10_000 for i in range(40)}
+        with contextlib.closing(Client(self.cluster.nodes[0].address())) as client:
+            for key, value in values.items():
+                last = client.send("propose", "kv", "set", {"key": key, "value": value})
+            revision = client.wait(last)["version"]
+        self.cli("kv delete a/ --prefix")
+        app = pathlib.Path(self.cluster.directory, "slow.lua")
+        app.write_text(
+            """local mk = require "moonkeeper"
+            mk.kv.subscribe("slow", "a/", function(changes)
+              mk.task.sleep(50)
+              assert(mk.kv.add("delivered", #changes))
+            end, { max_bytes = 64 << 10 })"""
+        )
+        self.cli(f"apps deploy slow {app} --trial 0")
+        wait_until(lambda: "slow" in self.cli("subscriptions list"), TIMEOUT, "the subscription")
+        self.assertIn("40 restored", self.cli(f"kv restore a/ --revision {revision} --timeout 30s"))
+        wait_until(lambda: self.values().get("delivered") == 40, TIMEOUT, "every change")
+
     def test_damaged_backup_restores_nothing(self):
         backup = pathlib.Path(self.cluster.directory, "backup")
         for command in "kv set a 1", f"backup {backup}", "kv delete a":

@@ -77,15 +77,17 @@ end
 
 --- Divides the changes into lists of operations that normally fit a transaction.
 ---@param changes kv.Change[]
+---@param bytes_max integer? Of a batch with several operations.
 ---@return table[][] batches
 ---@return integer peak_bytes The most by which the state has grown after any of the batches.
-function batches.divide(changes)
+function batches.divide(changes, bytes_max)
+  bytes_max = bytes_max or COMMAND_BYTES_DEFAULT
   local all = {}
   local batch = {}
   local bytes = 0
   local growth_bytes, peak_bytes = 0, 0
   for _, change in ipairs(order(changes)) do
-    if #all == 0 or #batch == TXN_OPS_MAX or bytes + change.bytes > COMMAND_BYTES_DEFAULT then
+    if #all == 0 or #batch == TXN_OPS_MAX or bytes + change.bytes > bytes_max then
       peak_bytes = math.max(peak_bytes, growth_bytes)
       batch = {}
       bytes = 0
