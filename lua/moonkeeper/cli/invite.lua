@@ -14,6 +14,7 @@ local function run(_, flags)
   if minutes == 0 then
     cli.invalid_flag(flags, "for", "a duration of at least 1m, such as 90m or 24h")
   end
+  cli.call("barrier", cli.timeout_ms()) -- A node that has just started may not have a leader yet.
   local secret, hash = cli.new_join_secret()
   local text = token.format(secret, cli.call "members")
   -- An invitation appears in the member list, so it needs a name there, which also serves to revoke

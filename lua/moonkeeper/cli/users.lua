@@ -280,7 +280,8 @@ local function refresh()
     return print(text)
   end
   cli.printf(
-    "moonkeeper users refresh --endpoints %s%s --token-file token > token.new",
+    "umask 077; moonkeeper users refresh --endpoints %s%s --token-file token > token.new"
+      .. " && mv token.new token",
     addresses or "",
     keys and " --keys " .. keys or ""
   )
@@ -453,7 +454,7 @@ Issue and print a new token for NAME. The user keeps its permissions, locks and 
 pick up the new token from their --token-file. Use --grace 0 if the old token has leaked. Certificates
 that were issued with the old token are revoked with it.
 
-    moonkeeper users rotate deploy > token.new && mv token.new token]],
+    umask 077; moonkeeper users rotate deploy > token.new && mv token.new token]],
     flags = { { "grace", "TIME", "how long the old token stays valid (default: 1h)" } },
   },
   {

@@ -300,7 +300,8 @@ class Tokens(unittest.TestCase):
             line = moonkeeper("users", "refresh", env=here).stdout
             self.assertIn(keys, line)
             words = (
-                line.split(" >")[0]
+                line.removeprefix("umask 077; ")
+                .split(" >")[0]
                 .replace("--token-file token", f"--token-file {path}")
                 .split()[1:]
             )

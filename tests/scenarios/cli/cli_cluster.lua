@@ -586,7 +586,7 @@ $ users remove ann
 > propose mk.users remove {name=ann} {id=ID timeout_ms=5000}
 removed the user ann
 $ users refresh
-moonkeeper users refresh --endpoints n1:2,n2:2 --keys k1,k2 --token-file token > token.new
+umask 077; moonkeeper users refresh --endpoints n1:2,n2:2 --keys k1,k2 --token-file token > token.new && mv token.new token
 $ users list
 USER|SINCE|PERMISSIONS
 $ users list
