@@ -80,7 +80,7 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 --- The listing:
 ---@field gap_index integer? Index of a "gap" event that the reader has yet to receive.
 ---@field must_list boolean True until the first page of a listing has been read.
----@field listed { items: (table|false)[], first: integer, is_last: boolean }? Current page, unread from `first` on.
+---@field listed { items: (table|false)[], first: integer, is_last: boolean }? Page, unread from `first` on.
 ---@field pages { index: integer, upto: string? }[]? Log index and last key of each page.
 --- The history:
 ---@field history { batch: userdata, index: integer }? Current batch, and the index of its current change.

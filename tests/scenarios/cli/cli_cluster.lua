@@ -467,11 +467,13 @@ t.it("invite creates a join token", function()
   )
   cli:expect [[
 $ invite
+> barrier 5000
 > members_invite invited-616263 abc 1 1440 5000
 moonkeeper join secret@n1:2
 ! Run this command on the new host, then start its node. The token is valid for 1 host and expires in 24
     hours. To revoke it, run moonkeeper members remove invited-616263
 $ invite --hosts=3 --for=90m
+> barrier 5000
 > members_invite invited-616263 abc 3 90 5000
 moonkeeper join secret@n1:2
 ! Run this command on the new host, then start its node. The token is valid for 3 hosts and expires in 1 hour
@@ -586,7 +588,8 @@ $ users remove ann
 > propose mk.users remove {name=ann} {id=ID timeout_ms=5000}
 removed the user ann
 $ users refresh
-umask 077; moonkeeper users refresh --endpoints n1:2,n2:2 --keys k1,k2 --token-file token > token.new && mv token.new token
+umask 077; moonkeeper users refresh --endpoints n1:2,n2:2 --keys k1,k2 --token-file token > token.new && mv
+    token.new token
 $ users list
 USER|SINCE|PERMISSIONS
 $ users list
