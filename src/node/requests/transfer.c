@@ -142,7 +142,7 @@ static void reject_transfer(struct node *n, node_reply_fn reply, void *ctx, enum
 }
 
 /* Checks that the target or, if it is 0, any other voter can take over. A voter that is still
- * connecting gets its chance. Errors: NOT_FOUND, REJECTED. */
+ * connecting for the first time gets its chance. Errors: NOT_FOUND, REJECTED. */
 static enum err check_target(struct node *n, raft_id target, struct errmsg *errmsg)
 {
     if (peers_has_withdrawn(n, target)) {
@@ -158,7 +158,8 @@ static enum err check_target(struct node *n, raft_id target, struct errmsg *errm
         if (link == NULL || !m->voter || (target != 0 && m->id != target)) {
             continue;
         }
-        if (!silence_is_unreachable(n, link)) {
+        const bool is_lost = link->health.was_heard && !link->up;
+        if (!is_lost && !silence_is_unreachable(n, link)) {
             return ERR_OK;
         }
         has_voter = true;

@@ -284,7 +284,7 @@ t.it("a transfer to a node that is down does not stop any work [slow]", function
   local c <close>, node = start "leader"
   c:crash(node % 3 + 1)
   c:run_for(500)
-  t.err("not_found", c:transfer(node % 3 + 1))
+  t.err("rejected", c:transfer(node % 3 + 1))
   c:run_for(STOP_MS + 1000)
   t.eq(c:programs("work")[1].ended_ms, nil)
 end, OPTIONS)
