@@ -282,7 +282,7 @@ void node_link_up(struct node *n, raft_id peer)
     if (link == NULL) {
         return;
     }
-    link->up = true;
+    link->up = link->was_up = true;
     struct raft_event event = {
         .type = RAFT_EVENT_PEER_REACHABLE, .now_us = node_now(n), .peer_reachable = {.id = peer}};
     node_turn(n, &event);

@@ -25,6 +25,7 @@ struct held_append {
 struct peer_link {
     raft_id id;
     bool up;
+    bool was_up;             /* At any time since the start of this process. */
     uint8_t incarnation[32]; /* Incarnation of the process that sent the last message, or zeros. */
     uint64_t full_since_us;  /* Time when the peer's disk became full. */
     uint64_t full_until_us;  /* Expiration of the disk-full report. */

@@ -158,7 +158,7 @@ static enum err check_target(struct node *n, raft_id target, struct errmsg *errm
         if (link == NULL || !m->voter || (target != 0 && m->id != target)) {
             continue;
         }
-        const bool is_lost = link->health.was_heard && !link->up;
+        const bool is_lost = link->was_up && !link->up;
         if (!is_lost && !silence_is_unreachable(n, link)) {
             return ERR_OK;
         }
