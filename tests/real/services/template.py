@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
+import unittest.mock
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
@@ -102,8 +103,19 @@ class Template(unittest.TestCase):
 
     @unittest.skipUnless(os.geteuid() == 0, "requires root")
     def test_update_reads_only_the_files_that_differ(self):
-        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
         paths = [pathlib.Path(f"{i}.conf").absolute() for i in range(8)]
+        for path in paths:
+            path.write_text("initial")
+            path.chmod(0o640)
+            os.chown(path, 65534, -1)
+        # Every file operation is a shell command, which this stand-in records.
+        shell, commands = pathlib.Path("bin/sh").absolute(), pathlib.Path("commands").absolute()
+        shell.parent.mkdir()
+        shell.write_text(f"""#!/bin/sh\necho "$*" >>{commands}\nexec /bin/sh "$@"\n""")
+        shell.chmod(0o755)
+        search_path = f"{shell.parent}:{os.environ['PATH']}"
+        self.enterContext(unittest.mock.patch.dict(os.environ, PATH=search_path))
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
         templates = ", ".join(
             f"""{{ destination = "{path}", prefixes = {{ "k/" }}, delay_ms = 0, mode = "0640",
             owner = "nobody", template = [[<%= get "k/{i}" or "initial" %>]] }}"""
@@ -117,15 +129,13 @@ class Template(unittest.TestCase):
             return done.stdout
 
         def count_accesses(path):
-            return run("apps trace own -o json").count(path.name)
+            return sum(path.name in line for line in commands.read_text().splitlines())
 
         def describe(path):
             with contextlib.suppress(FileNotFoundError):
                 return path.read_text(), path.stat().st_mode & 0o777, path.stat().st_uid
 
         run("apps deploy own bundled:template --config settings.lua --trial 100ms")
-        before = count_accesses(paths[7])
-        self.assertGreater(before, 0)
         paths[1].write_text("edited!")  # The size stays the same.
         paths[2].chmod(0o600)
         os.chown(paths[3], 0, 0)
@@ -133,7 +143,8 @@ class Template(unittest.TestCase):
         run("kv set k/0 changed")
         expected = [(text, 0o640, 65534) for text in ["changed"] + 7 * ["initial"]]
         wait_until(lambda: list(map(describe, paths)) == expected, TIMEOUT, "the repairs")
-        self.assertEqual(count_accesses(paths[7]), before)
+        self.assertGreater(count_accesses(paths[0]), 0)
+        self.assertEqual(count_accesses(paths[7]), 0)
 
     @unittest.skipUnless(os.geteuid() == 0, "requires root")
     def test_root_ignores_what_other_accounts_have_planted(self):
