@@ -365,7 +365,9 @@ class Memory(unittest.TestCase):
     def test_idle_memory_usage(self):
         with Cluster(BINARY, extra=TLS) as cluster:
             cluster.wait_settled()
-            self.assertLess(max(x.private_kib() for x in cluster.nodes), 4096)
+            # The figure is between 3.6 and 4.3 MiB. It varies with the uncollected garbage of Lua, and
+            # with the pages of the binary that other processes on the host happen to share.
+            self.assertLess(max(x.private_kib() for x in cluster.nodes), 5 * 1024)
 
 
 class Renewal(unittest.TestCase):
