@@ -171,10 +171,10 @@ bool addresses_require_tokens(const struct config *c, const struct addresses *a)
 
 enum err daemon_local_address(const char *data_dir, struct address *out, struct errmsg *errmsg)
 {
-    char directory[PATH_MAX], path[PATH_MAX + sizeof "/client.sock"];
+    char directory[PATH_MAX], path[PATH_MAX + sizeof "/" LOCAL_SOCKET_NAME];
     if (realpath(data_dir, directory) == NULL) {
         return err_format(errmsg, ERR_IO, "cannot find the data directory %s", data_dir);
     }
-    snprintf(path, sizeof path, "%s/client.sock", directory);
+    snprintf(path, sizeof path, "%s/" LOCAL_SOCKET_NAME, directory);
     return address_from_path(path, out, errmsg);
 }

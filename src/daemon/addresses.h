@@ -30,6 +30,8 @@ enum err addresses_check_peer(const char *peer_address, struct errmsg *errmsg);
 /* Returns true if `tokens` is set, or if remote clients can connect and `insecure` is not set. */
 bool addresses_require_tokens(const struct config *c, const struct addresses *a);
 
+#define LOCAL_SOCKET_NAME "client.sock"
+
 /* Builds the address of the local client socket. Errors: INVALID if the path is too long; IO. */
 enum err daemon_local_address(const char *data_dir, struct address *out, struct errmsg *errmsg);
 

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
+#include "cli/admin/displaced_node.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
@@ -259,6 +260,20 @@ static enum err check_has_config(const char *path, const char *data_dir, struct 
                       data_dir, path);
 }
 
+/* Returns ERR_LOCKED if the previous node of the data directory still runs. Starting its service
+ * would then have no effect, and the new node would never run. */
+static enum err check_previous_node(const char *data_dir, struct errmsg *errmsg)
+{
+    const pid_t pid = displaced_node_find(data_dir);
+    if (pid == 0) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_LOCKED,
+                      "the node whose files were in %s is still running as process %d; stop it, "
+                      "for example with systemctl stop moonkeeper, and repeat this command",
+                      data_dir, (int)pid);
+}
+
 enum err initial_config_write(struct initial_config *initial, struct config *out,
                               struct errmsg *errmsg)
 {
@@ -274,6 +289,10 @@ enum err initial_config_write(struct initial_config *initial, struct config *out
     struct buffer text = {0};
     format_config(initial, &text);
     enum err e = config_load_text(initial->path, buffer_bytes(&text), out, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_previous_node(out->data_dir, errmsg);
     if (e != ERR_OK) {
         goto done;
     }

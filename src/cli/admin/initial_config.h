@@ -24,7 +24,8 @@ enum {
 
 /* Applies defaults, writes the file, creates the data directory and switches to the user who owns
  * that directory. out receives the configuration without the node and cluster names, and must be
- * closed by the caller. Errors: EXISTS if a conflicting file exists; IO, INVALID. */
+ * closed by the caller. Errors: EXISTS if a conflicting file exists; LOCKED if the directory's
+ * previous node still runs; IO, INVALID. */
 enum err initial_config_write(struct initial_config *initial, struct config *out,
                               struct errmsg *errmsg);
 

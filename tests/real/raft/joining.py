@@ -277,6 +277,19 @@ class Joining(unittest.TestCase):
         self.assertEqual(done.returncode, ERROR)
         self.assertIn("moonkeeper invite", done.stderr)
 
+    def test_node_whose_files_were_moved_aside_must_be_stopped_first(self):
+        first, token = self.bootstrap()
+        self.assertEqual(first.set_up("init").returncode, OK)
+        for path in first.data(), first.files[1]:
+            os.rename(path, path + ".old")
+        for done in first.set_up("init"), first.set_up("join", token):
+            self.assertEqual(done.returncode, ERROR, done.stdout)
+            self.assertRegex(done.stderr, r"(?s)still running as process \d+.*systemctl stop")
+        self.assertCountEqual(os.listdir(first.directory), ["data.old", "node.lua.old", "log"])
+        self.assertEqual(self.host().set_up("join", token).returncode, OK)
+        first.kill()
+        self.assertEqual(first.set_up("join", token).returncode, OK)
+
 
 if __name__ == "__main__":
     main()
