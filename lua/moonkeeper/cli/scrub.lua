@@ -15,6 +15,10 @@ local function find_problem(status, code)
   end
 end
 
+local function fail_with_problem(code, problem)
+  cli.fail(code, ("%s. %s"):format(problem.cause, problem.remedy))
+end
+
 -- Returns the status once the node has completed `scrubs` scrubs and repaired any damage. Exits if
 -- the node reports that the repair has failed or the disk has stalled, so the wait needs no
 -- timeout. `previous` is an earlier status, against which a restart is detected.
@@ -29,11 +33,11 @@ local function await_result(scrubs, previous)
     -- snapshot that is being saved may complete the repair.
     local has_repair_failed = damage and damage.severity ~= "warning" and not status.snapshot.saving
     if has_repair_failed then
-      cli.fail("corrupt", ("%s. %s"):format(damage.cause, damage.remedy))
+      fail_with_problem("corrupt", damage)
     end
     local stall = find_problem(status, "disk_stalled")
     if stall then
-      cli.fail("io", ("%s. %s"):format(stall.cause, stall.remedy))
+      fail_with_problem("io", stall)
     end
     if status.disk.scrubs >= scrubs and not status.disk.damaged then
       return status
@@ -59,6 +63,11 @@ local function run()
       err.code,
       "the log is intact, but the scrub of the apps' files failed: " .. err.message
     )
+  end
+  -- A scrub cannot repair everything. What a damaged watermark has lost must come from a leader.
+  local damage = find_problem(after, "storage_damaged")
+  if damage then
+    fail_with_problem("corrupt", damage)
   end
   local repairs = {}
   local repair = find_problem(after, "storage_repaired")

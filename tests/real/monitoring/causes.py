@@ -71,12 +71,16 @@ class Causes(unittest.TestCase):
                 wait_until(lone.status, TIMEOUT, "the node to respond")
                 self.assertIn("cannot verify the token", moonkeeper(*remote, env=revoked).stderr)
                 self.assertIn("watermark was damaged", run_locally(lone, "status").stdout)
+                scrub = run_locally(lone, "scrub")
+                self.assertEqual(scrub.returncode, 1, scrub.stdout)
+                self.assertRegex(scrub.stderr, "watermark was damaged.*Start the other nodes")
                 self.assertEqual(run_locally(lone, *backup).returncode, 0)
                 lone.stop()
             for node in cluster.nodes:
                 node.start()
             cluster.wait_settled()
             self.assertNotIn("watermark", run_locally(lone, "status").stdout)
+            self.assertEqual(run_locally(lone, "scrub").returncode, 0)
             self.assertIn("unknown or revoked token", moonkeeper(*remote, env=revoked).stderr)
             self.assertEqual(moonkeeper(*remote, env=kept).returncode, 0)
 
