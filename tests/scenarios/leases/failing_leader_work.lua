@@ -487,6 +487,30 @@ t.it("remains an error on the former leader for a moment [slow]", function()
   end
 end)
 
+t.it("is not resolved in the history until it works on some leader [slow]", function()
+  local function list_resolved()
+    local nodes = {}
+    local reply = t.ok(c:leader():eval 'return require("moonkeeper.core").request "events"')
+    for _, event in ipairs(reply.events) do
+      if event.kind == "problem_resolved" and event.app == "poster" then
+        nodes[event.nodes[1]] = true
+      end
+    end
+    return nodes
+  end
+  start({}, { event_history = true })
+  is_broken = { true, true, true }
+  c:run_for(15000)
+  local former = c:leader()
+  t.ok(c:transfer())
+  c:run_for(20000)
+  t.eq(list_resolved(), {})
+  is_broken = {}
+  c:run_for(30000)
+  t.eq(find_error(), nil)
+  t.ok(list_resolved()["n" .. former.id])
+end, LONG)
+
 t.it("returns to a node whose drain is not complete", function()
   local leader = start()
   for id = 1, 3 do

@@ -1,12 +1,15 @@
 -- Records the start and the resolution of this node's health problems. A resolution waits until the
--- problem has no active successor; see moonkeeper.util.successors.
+-- problem has no active successor; see moonkeeper.util.successors. That of leader-only work also
+-- waits while the work fails on another leader.
 local core = require "moonkeeper.core"
+local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local names = require "moonkeeper.util.names"
 local store = require "moonkeeper.apps.history.store"
 local successors = require "moonkeeper.util.successors"
 local task = require "moonkeeper.api.task"
 
 local RECHECK_MS = 1000
+local FOLLOWS_LEADER = { leader_work_failed = true, leader_work_stopped = true }
 
 local problems = {}
 
@@ -37,7 +40,15 @@ local function record(ev)
   store.record(fields)
 end
 
--- Records the resolutions that have no active successor. The node is asked for its problems,
+-- Returns true if a problem that this node no longer reports has only moved or changed its code.
+local function continues(ev, active)
+  if FOLLOWS_LEADER[ev.code] and failing_work.is_down(ev.subject) then
+    return true
+  end
+  return successors.find(ev, active)[1] ~= nil
+end
+
+-- Records the resolutions of the problems that do not continue. The node is asked for its problems,
 -- because it announces some of them only if they last, so that its events would not show every
 -- successor.
 local function record_resolutions()
@@ -48,9 +59,8 @@ local function record_resolutions()
   local active = successors.index(health.problems)
   for _, key in ipairs(names.sorted_keys(unrecorded)) do
     local ev = unrecorded[key] -- Nil if the problem has returned while this loop was yielding.
-    local has_successor = ev and successors.find(ev, active)[1] ~= nil
-    if has_successor then
-      ev.time_ms = nil -- The record gets the time at which the successors have ended.
+    if ev and continues(ev, active) then
+      ev.time_ms = nil -- The record gets the time at which the problem really ends.
     elseif ev then
       unrecorded[key] = nil
       record(ev)

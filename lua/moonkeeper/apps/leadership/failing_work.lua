@@ -112,6 +112,11 @@ function failing_work.has_streak(key)
   return streaks[key] ~= nil
 end
 
+--- Returns true if the work is down on the leader, as far as this node knows.
+function failing_work.is_down(key)
+  return streaks[key] ~= nil and streaks[key].is_down == true
+end
+
 --- Returns true if any work has failed on this leader and has not recovered.
 function failing_work.has_any_failed_here()
   for key in pairs(streaks) do
