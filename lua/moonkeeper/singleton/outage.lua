@@ -308,6 +308,17 @@ local function describe_outage(self, cause)
   }
 end
 
+-- The error outlasts a restart of the work, or work that keeps crashing would clear it each time.
+local function describe_retry(self, cause)
+  return {
+    cause = ("singleton %s has been started again, but has yet to stay up; %s"):format(
+      self.name,
+      cause
+    ),
+    remedy = FAILURE_REMEDY,
+  }
+end
+
 local function describe_start(held)
   if held and held.detail then
     return "still starting; " .. held.detail
@@ -376,7 +387,9 @@ local function find_problem(self, outage, progress, find_obstacle)
     end
   end
   local is_reportable = is_long or outage.is_error
-  if outage.cause and is_reportable then
+  if outage.cause and is_reportable and working_ms then
+    return describe_retry(self, outage.cause)
+  elseif outage.cause and is_reportable then
     return describe_outage(self, outage.cause)
   end
   -- The cases after this one concern a holder whose work is starting or stopping.

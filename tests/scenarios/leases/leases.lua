@@ -236,6 +236,10 @@ info: singleton acquired {singleton=a}
 info: singleton released {reason=the holder resigned singleton=a}
 history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released info n1 released the singleton a: the holder resigned
+problem app/singleton/a error: app "app": singleton a has been started again, but has yet to stay up; it has
+    failed on n1: work failed (at tests/scenarios/scripts/singleton_states.lua:7). Repair one of its hosts; it
+    is retried automatically. See moonkeeper events for all attempts, and moonkeeper apps logs for their
+    output
 > delete "work" state(3)
 {holder=n1 state=running}
 info: singleton acquired {singleton=a}
