@@ -210,12 +210,9 @@ local function check_key_support()
   end
 end
 
--- Returns a hint that names the other task queues, or nil if there are none or the user has
--- selected a queue. A user without the permission `observe` sees none.
-local function suggest_queues(queue, flags)
-  if flags.queue then
-    return nil
-  end
+-- Returns a hint that names the other task queues, or nil if there are none. A user without the
+-- permission `observe` sees none.
+local function name_other_queues(queue)
   local others = {}
   local is_listed = { [queue.name] = true }
   for _, row in ipairs(Queue.summarize { all = true } or {}) do
@@ -228,6 +225,11 @@ local function suggest_queues(queue, flags)
     return nil
   end
   return "To use another queue, add --queue with one of these names: " .. table.concat(others, ", ")
+end
+
+-- Like name_other_queues(), but returns nil if the user has selected a queue.
+local function suggest_queues(queue, flags)
+  return not flags.queue and name_other_queues(queue) or nil
 end
 
 local function submit(args, flags, is_command)
@@ -297,7 +299,7 @@ end
 
 local function list_tasks(_, flags)
   local queue = open(flags)
-  local tasks = queue:list("runs", { kind = flags.kind, state = read_state(flags) })
+  local tasks, is_missing = queue:list("runs", { kind = flags.kind, state = read_state(flags) })
   table.sort(tasks, function(a, b)
     return a.sequence < b.sequence
   end)
@@ -305,6 +307,12 @@ local function list_tasks(_, flags)
     hide_placeholder_kind(task)
   end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
+  -- This is no error, because a script may list the tasks before their app is deployed.
+  if is_missing then
+    local hint = name_other_queues(queue)
+    local message = ('no app has defined the queue "%s"'):format(cli.escape(queue.name))
+    return cli.note(hint and ("%s\n  hint: %s"):format(message, hint) or message)
+  end
   local hint = not tasks[1] and suggest_queues(queue, flags)
   if hint then
     cli.note(('the queue "%s" has no matching tasks\n  hint: %s'):format(queue.name, hint))

@@ -161,13 +161,14 @@ function Queue:await_cancellation(selection)
   )
 end
 
---- Returns all results of the query "runs" or "kinds". A queue that does not exist has none.
+--- Returns all results of the query "runs" or "kinds". A queue that does not exist has none, and
+--- the second result is then true.
 function Queue:list(name, args)
   local all = mk.array {}
   repeat
     local page, err = self:request("query", name, args, { read = self.read })
     if is_queue_missing(err) then
-      return all
+      return all, true
     end
     self:check(page, err)
     table.move(page[name], 1, #page[name], #all + 1, all)

@@ -198,8 +198,11 @@ class SecondName(DeploymentTest):
         for _ in "without the default queue", "with it":
             self.assertIn(hint, self.cli("tasks list").stderr)
             self.assertIn(hint, self.cli("tasks show 1", code=1).stderr)
-            self.assertEqual(self.cli("tasks list --queue tasks").stderr, "")
             self.deploy("tasks", "tasks", "")
+        self.assertEqual(self.cli("tasks list --queue tasks").stderr, "")
+        done = self.cli("tasks list --queue typo -o json")
+        self.assertEqual(done.stdout, "[]\n")
+        self.assertRegex(done.stderr, '(?s)no app has defined the queue "typo".*tasks-mail')
         submit = ["tasks", "submit", "-e", self.cluster.nodes[0].address(), "--", "true"]
         self.assertEqual(moonkeeper(*submit).returncode, 0)
         self.assertEqual(self.cli("tasks list").stderr, "")
