@@ -79,5 +79,10 @@ int cli_read_argument(const struct cli *cli, const char *argument, struct buffer
     }
     struct errmsg errmsg = {""};
     enum err e = read_file_or_stdin("-", STDIN_BYTES_MAX, out, &errmsg);
+    if (e == ERR_TOO_LARGE) {
+        return cli_fail(cli, e, errmsg.text,
+                        "Send less data on standard input or, if the command takes a file, pass "
+                        "its name instead of -");
+    }
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }

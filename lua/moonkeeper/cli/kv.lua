@@ -400,6 +400,10 @@ local function restore(args, flags)
     check_prefix("restore", prefix)
   end
   local items = read_former_items(prefix, flags)
+  if not items[1] then
+    local source = flags.backup and "the backup" or "revision " .. flags.revision
+    cli.note(('%s has no permanent key with the prefix "%s"'):format(source, cli.escape(prefix)))
+  end
   each_record({ prefix = prefix, keys_only = true }, {}, function(item)
     exists[item.key] = true
   end)
@@ -654,8 +658,8 @@ return {
     accepts_empty = true,
     summary = "write the keys of a file from kv export",
     about = "Write the keys in FILE whose values differ from the cluster's. If FILE is -, read it from "
-      .. "stdin. All of its keys must start with PREFIX, which may be ''. The file, your permissions and "
-      .. "the free quota are checked first, the last only if you have the permission observe. "
+      .. "stdin. All of its keys must start with PREFIX, which may be ''. The file and your permissions "
+      .. "are checked first, and with the permission observe also the free quota and the size of values. "
       .. "FILE can have 1 GiB, and stdin 64 MiB. Expiring keys and "
       .. "moonkeeper's own are never pruned, and the import fails if FILE has one. "
       .. "For the format, see kv export --help.\n\n"

@@ -109,6 +109,7 @@ static void put_state(struct node *n, struct buffer *out)
     write_text_field(out, "hash", text);
     write_text(out, "quota");
     quota_write_status(n, out);
+    write_u64_field(out, "proposal_bytes_max", n->options.proposal_bytes_max);
     map_end(map);
 }
 

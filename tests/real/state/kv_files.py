@@ -368,8 +368,22 @@ class Files(KvTest):
             done = moonkeeper(*command.split(), env=self.env)
             self.assertRegex(done.stderr, "1099511627776 bytes")
             self.assertRegex(done.stderr, r"limit is \d+|exceeds \d+ KiB")
-        done = self.load({"app/large": "x" * 1700000}, code=ERROR)
-        self.assertRegex(done.stderr, r"1700\d{3} bytes, and limits.proposal_bytes allows 1638400")
+        with open("huge") as stdin:
+            done = moonkeeper("kv", "import", "app/", "-", env=self.env, stdin=stdin)
+        self.assertRegex(done.stderr, "(?s)exceeds 65536 KiB.*pass its name")
+        for arguments in "app/", "app/ --dry-run":
+            error = self.load({"app/large": "x" * 1700000}, arguments, ERROR).stderr
+            self.assertRegex(error, r"1700\d{3} bytes, and limits.proposal_bytes allows 1638400")
+
+    def test_restore_says_that_its_source_has_no_key_with_the_prefix(self):
+        self.start()
+        self.store({"app/a": 1})
+        self.cli("backup saved")
+        self.assertEqual(self.cli("kv restore app/ --backup saved").stderr, "")
+        for source in "--backup saved", f"--revision {self.node.status()['commit_index']}":
+            done = self.cli(f"kv restore typo/ {source} -o json")
+            self.assertFalse(json.loads(done.stdout)["changed"])
+            self.assertIn('has no permanent key with the prefix "typo/"', done.stderr)
 
     def test_transaction_that_exceeds_a_limit_of_the_node_is_divided(self):
         self.start(extra="limits = { proposal_bytes = 1 << 20 },")
@@ -377,6 +391,8 @@ class Files(KvTest):
         for values in large, costly:
             self.assertIn(NOT_ATOMIC, self.load(values, "app/ --prune").stderr)
             self.assertTrue(self.values() == values)
+        done = self.load({"app/large": "x" * (1 << 20)}, "app/ --dry-run", ERROR)
+        self.assertIn("limits.proposal_bytes allows 1048576", done.stderr)
 
     @cpu_bound
     def test_100000_keys_make_the_round_trip(self):

@@ -100,19 +100,26 @@ function batches.divide(changes, bytes_max)
   return all, math.max(peak_bytes, growth_bytes)
 end
 
+--- Returns the status of the contacted node, or nil if the user may not read it.
+---@return table?
+function batches.fetch_status()
+  local status, err = cli.request "status"
+  if err and err.code == "denied" then
+    return nil
+  end
+  return cli.check(status, err)
+end
+
 --- Exits if the state cannot grow by this much. A command that filled the quota would stop halfway,
 --- and block the writes of all clients. A user who may not read the quota is not checked.
 ---@param verb string
 ---@param growth_bytes integer
 function batches.check_quota(verb, growth_bytes)
-  if growth_bytes == 0 then
+  local status = growth_bytes > 0 and batches.fetch_status()
+  if not status then
     return
   end
-  local status, err = cli.request "status"
-  if err and err.code == "denied" then
-    return
-  end
-  local quota = cli.check(status, err).state.quota
+  local quota = status.state.quota
   local free_bytes = math.max(0, quota.limit_bytes - quota.used_bytes)
   if growth_bytes > free_bytes then
     local message = "cannot %s: the writes need about %d more bytes before any key is deleted, "

@@ -20,13 +20,9 @@ local transfer = {}
 
 -- Returns UNRESERVED_OWN_PREFIXES, and the prefixes that the running bundled scripts publish in the
 -- node's status. A user who may not read the status gets only the former.
-local function fetch_own_prefixes()
+local function list_own_prefixes(status)
   local prefixes = { table.unpack(UNRESERVED_OWN_PREFIXES) }
-  local status, err = cli.request "status"
-  if err and err.code == "denied" then
-    return prefixes
-  end
-  for _, app in ipairs(cli.check(status, err).apps) do
+  for _, app in ipairs(status and status.apps or {}) do
     for _, prefix in ipairs(app.key_prefixes or {}) do
       table.insert(prefixes, prefix)
     end
@@ -69,7 +65,7 @@ end
 function transfer.export(args, flags)
   local skipped = {}
   local revision = cli.integer_flag(flags, "revision", "a log index")
-  local own_prefixes = fetch_own_prefixes()
+  local own_prefixes = list_own_prefixes(batches.fetch_status())
   file.print(function(print_entry)
     cli.each_decoded_record({ prefix = args[1], revision = revision }, flags.read, function(record)
       if is_own_key(record.key, own_prefixes) or transfer.is_temporary(record) then
@@ -170,6 +166,20 @@ local function compare(values, records, own_prefixes, prunes)
     return a.key < b.key
   end)
   return changes, unchanged
+end
+
+-- Exits if a change is too large even for a transaction of its own. Only a write would reveal that
+-- otherwise, and does if the status is unavailable or comes from a release without the field.
+local function check_sizes(changes, status)
+  local bytes_max = status and status.state.proposal_bytes_max or math.huge
+  local envelope_bytes = #cli.to_msgpack { "txn", { ops = mk.array {} } }
+  for _, change in ipairs(changes) do
+    local bytes = envelope_bytes + change.bytes
+    if bytes > bytes_max then
+      local problem = "the command has %d bytes, and limits.proposal_bytes allows %d"
+      reject("too_large", change.key, problem:format(bytes, bytes_max))
+    end
+  end
 end
 
 local function check_unprotected(changes)
@@ -300,7 +310,8 @@ function transfer.import(args, flags)
   end
   local values = read_values(path, prefix)
   local records = read_records(prefix)
-  local own_prefixes = fetch_own_prefixes()
+  local status = batches.fetch_status()
+  local own_prefixes = list_own_prefixes(status)
   check_transferable(values, records, own_prefixes)
   local changes, unchanged = compare(values, records, own_prefixes, flags.prune)
   local all_batches, growth_bytes = batches.divide(changes)
@@ -309,6 +320,7 @@ function transfer.import(args, flags)
     check_unprotected(changes)
     check_siblings(prefix, values, records, changes)
   end
+  check_sizes(changes, status)
   batches.check_quota("import", growth_bytes)
   if flags["dry-run"] and #changes > 0 and not can_write_any_key() then
     cli.note "the writes could not be checked, because the user has no permission to write keys"
