@@ -64,7 +64,7 @@ static bool is_plain_request(int argc, char **argv)
 
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
-    const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
+    const struct usage usage = {.synopsis = "help [COMMAND [ACTION]|TOPIC]",
                                 .description = "Show help for a command or topic.",
                                 .arguments_max = 2};
     int exit_code = EXIT_OK;
@@ -72,7 +72,8 @@ int cmd_help(struct cli *cli, int argc, char **argv)
     bool must_parse = !is_plain_request(argc, argv);
     /* The word is saved first, because cli_parse() rearranges argv. */
     char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
-    if (must_parse && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+    const int count = must_parse ? cli_parse(cli, argc, argv, &usage, &exit_code) : 0;
+    if (count < 0) {
         return exit_code;
     }
     const struct cli_subcommand *command = word != NULL ? find_subcommand(word) : NULL;
@@ -85,10 +86,12 @@ int cmd_help(struct cli *cli, int argc, char **argv)
     } else if (command == NULL || command->run == cmd_help) {
         print_overview();
     } else {
+        /* The flag precedes the action, so that no action can turn it into an operand. */
         char help[] = "--help";
-        char *args[] = {word, help, NULL};
+        char *action = count == 2 ? argv[1] : NULL;
+        char *args[] = {word, help, action, NULL};
         cli->subcommand = command->name;
-        return command->run(cli, 2, args);
+        return command->run(cli, action != NULL ? 3 : 2, args);
     }
     return EXIT_OK;
 }

@@ -74,7 +74,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {DEVELOP, "lint", "lint FILE|DIR...", "check scripts and state machines", cmd_lint},
     {DEVELOP, "test", "test FILE|DIR...", "run cluster and script tests", cmd_test},
     {DEVELOP, "bench", "bench", "measure throughput, latency and failover", cmd_bench},
-    {HELP, "help", "help [COMMAND|TOPIC]", "show help", cmd_help},
+    {HELP, "help", "help [COMMAND [ACTION]|TOPIC]", "show help", cmd_help},
     {HELP, "manual", "manual roff|markdown [TOPIC]", "print the reference of all commands",
      cmd_lua},
     {HELP, "completion", "completion bash|zsh", "print a shell completion script", cmd_lua},

@@ -682,6 +682,8 @@ class Offline(unittest.TestCase):
                 self.assertEqual(moonkeeper("help", subcommand).stdout, done.stdout)
         for words in (("-e", "127.0.0.1:1", "help", "kv"), ("help", "-o", "simple", "kv")):
             self.assertEqual(moonkeeper(*words).stdout, moonkeeper("kv", "--help").stdout)
+        self.assertIn("Usage: moonkeeper kv import", moonkeeper("help", "kv", "import").stdout)
+        self.assertIn("Usage: moonkeeper drain", moonkeeper("help", "drain", "--", "--").stdout)
 
     def test_internal_subcommands_work_but_are_not_listed(self):
         for name in "announce", "runner":
