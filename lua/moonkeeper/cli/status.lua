@@ -15,8 +15,7 @@ local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
 
 local LAG_WARNING_ENTRIES = 1000
-local SETTLE_ATTEMPTS = 10
-local SETTLE_DELAY_MS = 100
+local SETTLE_WAIT_MS = 1000
 local CHECKS_WAIT_MS = 2000
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
@@ -67,36 +66,24 @@ local function list_pending_checks(cluster)
   return list
 end
 
--- Returns a survey.Cluster. Members learn the result of an election, catch up and start their apps
--- at different times. If there is a leader and all members reply, such problems are about to end,
--- so the survey is repeated for a short time until they have.
-local function collect_settled()
-  local cluster = survey.collect_settled()
-  for _ = 1, SETTLE_ATTEMPTS do
-    local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
-    local is_settling = is_complete and has_problem(cluster, is_transient)
-    if not is_settling then
-      break
-    end
-    cli.sleep(SETTLE_DELAY_MS)
-    cluster = survey.collect()
-  end
-  return cluster
+-- Members learn the result of an election, catch up and start their apps at different times. If
+-- there is a leader and all members reply, such problems are about to end.
+local function has_passing_problem(cluster)
+  local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
+  return is_complete and has_problem(cluster, is_transient)
 end
 
--- Like collect_settled(), but also waits for the first results of the health checks, unless work is
--- already known to be down.
+-- The first results of the health checks are not awaited if work is already known to be down.
+local function awaits_checks(cluster)
+  return list_pending_checks(cluster)[1] and not has_problem(cluster, stops_work)
+end
+
+-- Returns a survey.Cluster, after a short wait if its problems are about to change.
 local function collect_checked()
-  local cluster = collect_settled()
-  local until_ms = cli.now_ms() + math.min(CHECKS_WAIT_MS, cli.timeout_ms())
-  while list_pending_checks(cluster)[1] and cli.now_ms() < until_ms do
-    if has_problem(cluster, stops_work) then
-      break
-    end
-    cli.sleep(SETTLE_DELAY_MS)
-    cluster = survey.collect()
-  end
-  return cluster
+  local cluster = survey.collect_settled()
+  cluster = survey.repeat_while(has_passing_problem, cluster, cli.now_ms() + SETTLE_WAIT_MS)
+  local checks_ms = math.min(CHECKS_WAIT_MS, cli.timeout_ms())
+  return survey.repeat_while(awaits_checks, cluster, cli.now_ms() + checks_ms)
 end
 
 -- Returns the cron jobs and task kinds.

@@ -181,15 +181,21 @@ function survey.is_settling(cluster)
   return survey.is_waiting_for_apps(cluster) or has_unlisted_singletons(cluster)
 end
 
---- Like collect(), but waits while the cluster is settling. The default deadline is --timeout.
-function survey.collect_settled(deadline_ms)
-  deadline_ms = deadline_ms or cli.now_ms() + cli.timeout_ms()
-  local cluster = survey.collect()
-  while survey.is_settling(cluster) and cli.now_ms() < deadline_ms do
+--- Repeats the survey while `must_wait` is true, at most until the deadline. Returns the last one.
+---@param must_wait fun(cluster: survey.Cluster): any
+---@param cluster survey.Cluster The first survey.
+function survey.repeat_while(must_wait, cluster, deadline_ms)
+  while must_wait(cluster) and cli.now_ms() < deadline_ms do
     cli.sleep(POLL_MS)
     cluster = survey.collect()
   end
   return cluster
+end
+
+--- Like collect(), but waits while the cluster is settling. The default deadline is --timeout.
+function survey.collect_settled(deadline_ms)
+  deadline_ms = deadline_ms or cli.now_ms() + cli.timeout_ms()
+  return survey.repeat_while(survey.is_settling, survey.collect(), deadline_ms)
 end
 
 -- Returns why the state of a node that has replied may be older than the leader's, or nil.
