@@ -1,20 +1,16 @@
 #!/usr/bin/env python3
 """Loads every page of the dashboard in each state of real/cli/cluster_states.py, and checks that it
 never calls something absent or healthy that it could not ask about."""
-import contextlib
 import os
-import pathlib
 import re
-import signal
-import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
-from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from cluster import SHORT_ELECTION_MS  # noqa: E402
+from command import main, moonkeeper  # noqa: E402
 from dashboard_case import TIMEOUT, DashboardCase  # noqa: E402
-from hosts import in_namespaces, ip  # noqa: E402
 from secured import SETTINGS, users  # noqa: E402
+from troubled_cluster import TroubledCluster, isolate  # noqa: E402
 
 FILES = {
     "shop.lua": """local mk = require "moonkeeper"
@@ -74,24 +70,11 @@ LONGEST_LEADERLESS_PERCENT = """{
 }"""
 
 
-class States(DashboardCase):
+class States(TroubledCluster, DashboardCase):
     """n1 serves the page, and n2 is the leader and runs the worker."""
 
-    def start(self, extra="", has_small_disk=False, **options):
-        extra += "limits = { segment_bytes = 1048576 },"
-        self.cluster = Cluster(BINARY, extra=extra, **options)
-        self.n1, self.n2, self.n3 = self.cluster.nodes
-        if has_small_disk:
-            os.mkdir(self.n1.data, 0o700)
-            mount = ["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", self.n1.data]
-            subprocess.run(mount, check=True)
-        self.cluster.__enter__()
-        self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        if has_small_disk:
-            self.addCleanup(subprocess.run, ["umount", "--lazy", self.n1.data], check=True)
-        self.enterContext(contextlib.chdir(self.cluster.directory))
-        for name, text in FILES.items():
-            pathlib.Path(name).write_text(text)
+    def start(self, extra="", **options):
+        self.start_cluster(FILES, extra, **options)
         for command in SETUP.strip().splitlines():
             self.cli(command)
         self.cluster.wait_settled()
@@ -135,23 +118,9 @@ class States(DashboardCase):
                 self.expect("main", healthy)
                 self.assertNotRegex(self.browser.text(), GAP)
 
-    def wait_for_problem(self, code):
-        wait_until(lambda: f"'{code}'" in str(self.n1.status()), TIMEOUT, code)
-
-    def prohibit(self, *ports):
-        """Blocks TCP for each ("dport" or "sport", port). Returns a context that ends this."""
-        stack = self.enterContext(contextlib.ExitStack())
-        for direction, port in ports:
-            rule = "priority", "5", "ipproto", "tcp", direction, str(port), "prohibit"
-            ip("rule", "add", *rule)
-            stack.callback(ip, "rule", "delete", *rule)
-        return stack
-
     def test_no_quorum(self):
         self.start(election_ms=SHORT_ELECTION_MS)
-        for node in self.n3, self.n2:
-            node.kill(guardian=True)
-        self.wait_for_problem("no_quorum")
+        self.kill_majority()
         self.check(ALL_CLAIMS, "n1 cannot reach a leader")
 
         # A shorter outage is a failover, and has no event of its own.
@@ -170,22 +139,12 @@ class States(DashboardCase):
 
     def test_no_quorum_and_silent_hosts(self):
         self.start(election_ms=SHORT_ELECTION_MS)
-        for node in self.n2, self.n3:
-            os.kill(node.node_pid(), signal.SIGSTOP)
-        wait_until(
-            lambda: not any(peer["online"] for peer in self.n1.status()["peers"]),
-            TIMEOUT,
-            "the links to fail",
-        )
-        self.wait_for_problem("no_quorum")
+        self.silence_majority()
         self.check(ALL_CLAIMS, "n1 cannot reach a leader")
 
     def test_lone_node_after_a_restart(self):
         self.start(election_ms=SHORT_ELECTION_MS)
-        for node in self.cluster.nodes:
-            node.kill(guardian=True)
-        self.n1.start()
-        self.wait_for_problem("no_quorum")
+        self.restart_n1_alone()
         self.check(ALL_CLAIMS, "n1 cannot reach a leader")
 
         # Nobody has seen when the leader failed.
@@ -223,8 +182,7 @@ class States(DashboardCase):
 
     def test_contacted_node_is_cut_off_from_the_leader(self):
         self.start(election_ms=SHORT_ELECTION_MS)
-        with self.prohibit(("dport", self.n1.peer), ("sport", self.n1.peer)):
-            self.wait_for_problem("no_quorum")
+        with self.cut_off_n1():
             self.cli("kv set other created")
             self.check(ALL_CLAIMS, "n1 cannot reach a leader.* Other dashboards: n2")
             self.open_node(self.n3)
@@ -244,18 +202,8 @@ class States(DashboardCase):
 
     def test_full_disk(self):
         self.start(has_small_disk=True)
-        with open(os.path.join(self.n1.data, "ballast"), "wb", buffering=0) as ballast:
-            with self.assertRaises(OSError):
-                while True:
-                    ballast.write(bytes(4096))
-
-        def is_full():
-            self.cli("kv set filler " + "x" * 100000)
-            return self.n1.status()["disk"]["full"]
-
-        wait_until(is_full, TIMEOUT, "a full disk")
+        self.fill_disk(self.cli)
         self.cli("kv set other created")  # n1 misses this change.
-        self.wait_for_problem("disk_full")
         self.check(RECORD_CLAIMS + "|Healthy|There is no such app", "n1 does not apply the log")
 
     def test_directly_after_a_deployment(self):
@@ -285,9 +233,5 @@ class States(DashboardCase):
 
 
 if __name__ == "__main__":
-    in_namespaces()
-    ip("link", "set", "lo", "up")
-    # The rule for local addresses comes first by default, so no other could block a port.
-    ip("rule", "add", "priority", "10", "table", "local")
-    ip("rule", "delete", "priority", "0")
+    isolate()
     main()

@@ -5,27 +5,25 @@ conf/guide/automation.md states the rule. The cluster has keys, users, apps, job
 an answer that omits them must say why. The simulator does not run the CLI's client."""
 import collections
 import concurrent.futures
-import contextlib
 import itertools
 import json
 import os
 import pathlib
 import re
 import shlex
-import signal
-import subprocess
 import sys
 import time
 import unittest
 import uuid
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
-from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
-from command import BINARY, failure, main, moonkeeper  # noqa: E402
-from hosts import in_namespaces, ip  # noqa: E402
+from cluster import SHORT_ELECTION_MS, wait_until  # noqa: E402
+from command import main, moonkeeper  # noqa: E402
+from hosts import ip  # noqa: E402
 from scheduling import slow, suite  # noqa: E402
 from secured import SETTINGS  # noqa: E402
 from subcommands import list_missing_fields, list_missing_subcommands  # noqa: E402
+from troubled_cluster import TroubledCluster, isolate  # noqa: E402
 
 TIMEOUT = 30
 SHORT_TIMEOUT = 3  # for the states in which a command waits in vain
@@ -244,24 +242,11 @@ class Declarations(unittest.TestCase):
 
 
 @slow
-class States(unittest.TestCase):
+class States(TroubledCluster, unittest.TestCase):
     """The commands contact n1, through its socket or with a token that lists all nodes."""
 
-    def start(self, has_small_disk=False, **options):
-        extra = SETTINGS + "limits = { segment_bytes = 1048576 },"
-        self.cluster = Cluster(BINARY, extra=extra, **options)
-        self.n1, self.n2, self.n3 = self.cluster.nodes
-        if has_small_disk:
-            os.mkdir(self.n1.data, 0o700)
-            mount = ["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", self.n1.data]
-            subprocess.run(mount, check=True)
-        self.cluster.__enter__()
-        self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        if has_small_disk:
-            self.addCleanup(subprocess.run, ["umount", "--lazy", self.n1.data], check=True)
-        self.enterContext(contextlib.chdir(self.cluster.directory))
-        for name, text in FILES.items():
-            pathlib.Path(name).write_text(text)
+    def start(self, **options):
+        self.start_cluster(FILES, SETTINGS, **options)
         self.task, self.outputs = "", []
         self.socket = {"MOONKEEPER_DATA_DIR": self.n1.data}
         self.admin = self.add_user("ann --admin")
@@ -385,15 +370,10 @@ class States(unittest.TestCase):
             self.assertRegex(result.stdout, "worker spare")
             self.assertRegex(result.stdout, pattern)
 
-    def wait_for_problem(self, code):
-        wait_until(lambda: f"'{code}'" in str(self.n1.status()), TIMEOUT, code)
-
     def test_no_quorum(self):
         self.start(election_ms=SHORT_ELECTION_MS)
         self.succeed("transfer n1")
-        for node in self.n3, self.n2:
-            node.kill(guardian=True)
-        self.wait_for_problem("no_quorum")
+        self.kill_majority()
         self.check_status(3, "no_quorum")  # n1 may still have the role of the leader.
         wait_until(lambda: self.n1.status()["leader"] == "", TIMEOUT, "n1 to step down")
         self.check(NO_LEADER, list_reads())
@@ -401,16 +381,8 @@ class States(unittest.TestCase):
 
     @suite("long")
     def test_no_quorum_and_silent_hosts(self):
-        """Like a host that is switched off, a suspended node lets each connection time out."""
         self.start(election_ms=SHORT_ELECTION_MS)
-        for node in self.n2, self.n3:
-            os.kill(node.node_pid(), signal.SIGSTOP)
-        wait_until(
-            lambda: not any(peer["online"] for peer in self.n1.status()["peers"]),
-            TIMEOUT,
-            "the links to fail",
-        )
-        self.wait_for_problem("no_quorum")
+        self.silence_majority()
         silent = NO_LEADER._replace(timeout=8)
         self.check(silent, [row for row in list_reads() if row.kind != "members"], [self.admin])
         self.check(silent, list_changes("change", CHANGES), [self.admin])
@@ -420,10 +392,7 @@ class States(unittest.TestCase):
         former = self.add_user("fred --backup")
         self.succeed("users remove fred")
         self.succeed("snapshot save")  # The watermark would take some seconds to get this far.
-        for node in self.cluster.nodes:
-            node.kill(guardian=True)
-        self.n1.start()
-        self.wait_for_problem("no_quorum")
+        self.restart_n1_alone()
         self.check_status(3, "no_quorum")
         self.assertIn("shop", self.succeed("apps list"))
         self.assertNotIn('"removed": true', self.succeed("workers list"))
@@ -450,12 +419,8 @@ class States(unittest.TestCase):
 
     def test_contacted_node_is_cut_off_from_the_leader(self):
         self.start(election_ms=SHORT_ELECTION_MS)
-        for port in "dport", "sport":
-            rule = "priority", "5", "ipproto", "tcp", port, str(self.n1.peer), "prohibit"
-            ip("rule", "add", *rule)
-            self.addCleanup(ip, "rule", "delete", *rule)
+        self.cut_off_n1()
         on_n2 = {"MOONKEEPER_DATA_DIR": self.n2.data}
-        self.wait_for_problem("no_quorum")
         wait_until(
             lambda: re.search('"node": "n[23]"', self.succeed("workers list mailer", client=on_n2)),
             TIMEOUT,
@@ -470,9 +435,7 @@ class States(unittest.TestCase):
 
     def test_one_member_reachable_only_through_another(self):
         self.start()
-        rule = "priority", "5", "ipproto", "tcp", "dport", str(self.n3.client), "prohibit"
-        ip("rule", "add", *rule)
-        self.addCleanup(ip, "rule", "delete", *rule)
+        self.prohibit(("dport", self.n3.client))
         self.check_status(0, 'reached through n1|"relayed_by": "n1"', self.admin)
         # A certificate comes from a TLS handshake, which cannot be relayed.
         rows = list_reads()
@@ -488,19 +451,9 @@ class States(unittest.TestCase):
 
     def test_full_disk(self):
         self.start(has_small_disk=True)
-        with open(os.path.join(self.n1.data, "ballast"), "wb", buffering=0) as ballast:
-            with self.assertRaises(OSError):
-                while True:
-                    ballast.write(bytes(4096))
         on_n2 = {"MOONKEEPER_DATA_DIR": self.n2.data}
-
-        def is_full():
-            self.succeed("kv set filler " + "x" * 100000, client=on_n2)
-            return self.n1.status()["disk"]["full"]
-
-        wait_until(is_full, TIMEOUT, "a full disk")
+        self.fill_disk(lambda command: self.succeed(command, client=on_n2))
         self.succeed("quota set 200MiB", client=on_n2)  # n1 misses this change.
-        self.wait_for_problem("disk_full")
         self.assertRegex(self.run_command("status").stdout, "disk_full")
         self.assertIn(self.run_command("status").code, (1, 9))
         full = State("disk|space|apply", (1,), SHORT_TIMEOUT)
@@ -564,11 +517,7 @@ class States(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    in_namespaces()
-    ip("link", "set", "lo", "up")
+    isolate()
     ip("link", "add", "web0", "up", "type", "veth", "peer", "name", "web1")
     ip("link", "set", "web1", "up")
-    # The rule for local addresses comes first by default, so no other could block a port.
-    ip("rule", "add", "priority", "10", "table", "local")
-    ip("rule", "delete", "priority", "0")
     main()
