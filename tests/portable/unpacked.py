@@ -19,6 +19,7 @@ from releases import read_examples  # noqa: E402
 from systemd_hosts import BUILD, SOURCE, poll  # noqa: E402
 
 IMAGES = BUILD / "images"
+TUTORIAL = SOURCE / "lua/guide/tutorial.md"
 HOME = "/tmp/my programs"
 NOBODY = 65534
 # Uses the supervisor and libcurl, which are loaded on demand.
@@ -72,7 +73,8 @@ class Trials:
         shutil.chown(self.home, NOBODY)
         with open(os.environ["MK_ARCHIVE"], "rb") as archive:
             run("tar", "-xz", "--strip-components=1", stdin=archive, cwd=self.home, user=NOBODY)
-        for name, text in {**read_examples(SOURCE / "README.md"), "probe.lua": PROBE}.items():
+        examples = read_examples(SOURCE / "README.md") | read_examples(TUTORIAL)
+        for name, text in {**examples, "probe.lua": PROBE}.items():
             (self.home / name).write_text(text)
 
     def command(self, arguments, node):
@@ -107,8 +109,8 @@ class Trials:
         self.start("dev probe.lua")
         self.wait_for_log("ran and got 200")
 
-    def test_scenario_of_the_readme_finds_its_bug(self):
-        self.assertIn("was received 2 times", self.cli("test pay_test.lua", status=1))
+    def test_scenario_of_the_tutorial_finds_its_bug(self):
+        self.assertIn("payments: got 2, expected 1", self.cli("test pay_test.lua", status=1))
 
     def test_hooks_see_a_failover(self):
         output = self.cli("init --address 10.0.0.1 --config n1.lua", "n1")
