@@ -21,8 +21,8 @@ return {
   query = {
     balances = function(st, args)
       if not args.names then
-        return st.accounts
-      end -- Above 10,000 rows, read pages with mk.range.
+        return st.accounts -- Above 10,000 rows, read pages with mk.range.
+      end
       local balances = {}
       for _, name in ipairs(args.names) do
         balances[name] = st.accounts[name]

@@ -77,8 +77,8 @@ end)
 mk.health.monitor(function()
   local plan, err = mk.kv.get(KEY)
   if err then
-    return nil
-  end -- keeps the previous report
+    return nil -- keeps the previous report
+  end
   if not plan then
     return {}
   end

@@ -13,6 +13,6 @@ mk.on("leader_elected", function(ev)
     publish "leader"
   end
 end)
-mk.on("step_down", function()
+mk.on("step_down", function() -- also when the app starts on a follower
   publish "follower"
-end) -- also when the app starts on a follower
+end)

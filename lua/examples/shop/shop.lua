@@ -70,8 +70,8 @@ end, { help = "Show the latest parcel", read_only = true })
 mk.health.monitor(function() -- returns the problems that moonkeeper status shows
   local count = mk.kv.count "open/"
   if not count then
-    return nil
-  end -- keeps the previous problems
+    return nil -- keeps the previous problems
+  end
   if count == 0 then
     return {}
   end
