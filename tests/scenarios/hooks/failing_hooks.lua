@@ -147,10 +147,12 @@ t.it("a gap is one event while on_gap fails, and an error once that is skipped [
     end
   end
   t.eq({ #gaps, gaps[1].app, a:problem(1, "hook_gap") }, { 1, "archiver" })
-  t.match(gaps[1].message, "has missed the entries %d+ to " .. last)
+  -- The gap ends at the snapshot, which can include a record of the history after the last write.
+  local gap_end = tonumber(gaps[1].message:match "has missed the entries %d+ to (%d+)")
+  t.ok(gap_end >= last)
   c:run_for(10000)
   local first = a:problem(1, "hook_failing").cause
-    :match("in on_gap, for the entries (%d+) to " .. last)
+    :match("in on_gap, for the entries (%d+) to " .. gap_end)
   t.eq(skip(c, tonumber(first)), 1)
   c:run_for(1500)
   t.eq(a:problem(1, "hook_gap").severity, "error")
