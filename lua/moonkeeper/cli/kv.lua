@@ -7,12 +7,12 @@ local siblings = require "moonkeeper.cli.kv.siblings"
 local starts_with = require "moonkeeper.util.starts_with"
 local transfer = require "moonkeeper.cli.kv.transfer"
 
--- The state machine enforces these two limits.
 -- A subscription records a transaction as a whole, so a larger one could exceed a small backlog.
 local RESTORE_BATCH_BYTES = 64 << 10
 local BACKLOG_POLL_MS = 50
 -- The errors of a transaction after which a part of it can succeed.
 local DIVIDING_CODES = { conflict = true, quota_exceeded = true }
+-- The state machine enforces these two limits.
 local KEY_BYTES_MAX = 1024
 local TTL_MIN_MS = 100
 local CELL_BYTES_MAX = 256
@@ -409,6 +409,7 @@ local function restore(args, flags)
       changes[#changes + 1] = batches.new_change(key, value == nil and mk.null or value)
     end
   end
+  -- The keys keep their order, because a subscriber may consume them as a queue.
   local all_batches, growth_bytes = batches.divide(changes, RESTORE_BATCH_BYTES)
   batches.check_quota("restore", growth_bytes)
   for _, batch in ipairs(all_batches) do

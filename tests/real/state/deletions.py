@@ -179,6 +179,19 @@ class Deletions(unittest.TestCase):
         self.assertLess(node.status()["commit_index"] - before, 20)
         self.assertEqual(self.values(), values | {"a/7": "kept"})
 
+    def test_restore_writes_the_keys_in_their_order(self):
+        # A subscriber may consume sequential keys as a queue.
+        sizes = {f"a/{i}": size for i, size in enumerate((30, 5, 200, 10, 1))}
+        with contextlib.closing(Client(self.cluster.nodes[0].address())) as client:
+            for key, size in sizes.items():
+                written = client.call("propose", "kv", "set", {"key": key, "value": "x" * size})
+            self.cli("kv delete a/ --prefix")
+            added = client.call("propose", "kv", "subscribe", {"name": "s", "prefix": "a/"})
+            self.cli(f"kv restore a/ --revision {written['version']}")
+            reader = {"name": "s", "id": added["id"], "app": "", "limit": 10}
+            backlog = client.call("query", "kv", "backlog", reader)
+        self.assertEqual([item["key"] for item in backlog["items"]], list(sizes))
+
     def test_restore_waits_for_a_subscriber_with_a_small_backlog(self):
         values = {f"a/{i}": "x" * 10_000 for i in range(40)}
         with contextlib.closing(Client(self.cluster.nodes[0].address())) as client:

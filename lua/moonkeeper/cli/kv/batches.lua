@@ -57,10 +57,11 @@ local function is_written_before(a, b)
   return a.key < b.key
 end
 
--- The largest value is written first, so that nothing has changed if the node refuses its size.
+--- Returns the changes in the order that makes a failure least harmful. The largest value is
+--- first, so that nothing has changed if the node refuses its size.
 ---@param changes kv.Change[]
 ---@return kv.Change[]
-local function order(changes)
+function batches.order(changes)
   local ordered = table.move(changes, 1, #changes, 1, {})
   local largest = 1
   table.sort(ordered, is_written_before)
@@ -76,7 +77,7 @@ local function order(changes)
 end
 
 --- Divides the changes into lists of operations that normally fit a transaction.
----@param changes kv.Change[]
+---@param changes kv.Change[] In the order of writing.
 ---@param bytes_max integer? Of a batch with several operations.
 ---@return table[][] batches
 ---@return integer peak_bytes The most by which the state has grown after any of the batches.
@@ -86,7 +87,7 @@ function batches.divide(changes, bytes_max)
   local batch = {}
   local bytes = 0
   local growth_bytes, peak_bytes = 0, 0
-  for _, change in ipairs(order(changes)) do
+  for _, change in ipairs(changes) do
     if #all == 0 or #batch == TXN_OPS_MAX or bytes + change.bytes > bytes_max then
       peak_bytes = math.max(peak_bytes, growth_bytes)
       batch = {}

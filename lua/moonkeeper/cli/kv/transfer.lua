@@ -303,7 +303,7 @@ function transfer.import(args, flags)
   local own_prefixes = fetch_own_prefixes()
   check_transferable(values, records, own_prefixes)
   local changes, unchanged = compare(values, records, own_prefixes, flags.prune)
-  local all_batches, growth_bytes = batches.divide(changes)
+  local all_batches, growth_bytes = batches.divide(batches.order(changes))
   local progress = { is_atomic = true, written = 0 }
   if not flags.force then
     check_unprotected(changes)
