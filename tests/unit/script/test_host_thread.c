@@ -5,9 +5,9 @@
 
 #include "thread_rig.h"
 
-/* ThreadSanitizer defers signals until the next libc call, so the loop must allocate in that
- * build. */
-#define SPIN (UNDER_TSAN ? "while true do local t = {} end" : "while true do end")
+/* ThreadSanitizer defers signals until the next libc call, so in that build the loop must allocate
+ * a block that is too large for the pools of the Lua heap. */
+#define SPIN (UNDER_TSAN ? "while true do local s = ('x'):rep(4096) end" : "while true do end")
 
 static void post_event(struct rig *rig, const char *name)
 {
