@@ -65,6 +65,8 @@ if(NOT MK_SANITIZE AND NOT CMAKE_BUILD_TYPE STREQUAL "Debug")
 endif()
 add_link_options(LINKER:-z,relro,-z,now)
 add_link_options(LINKER:--build-id) # A backtrace names it, and not every compiler adds it.
+# pkg-config also names libevent, which duplicates libevent_core and is not in the container image.
+add_link_options(LINKER:--as-needed)
 include_directories(${CMAKE_SOURCE_DIR}/src)
 
 find_package(Threads REQUIRED)
@@ -198,7 +200,6 @@ set_source_files_properties(src/os/process/helper.c PROPERTIES COMPILE_DEFINITIO
 add_executable(supervisor src/os/process/main.c)
 target_compile_options(supervisor PRIVATE ${hardening_options})
 target_link_libraries(supervisor PRIVATE mk_os)
-target_link_options(supervisor PRIVATE LINKER:--as-needed)
 set_target_properties(supervisor PROPERTIES OUTPUT_NAME ${helper_name} RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
 add_dependencies(moonkeeper supervisor)
 
