@@ -20,12 +20,12 @@ static enum err read_stream(FILE *file, const char *path, size_t bytes_max, stru
                             struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
+    enum { CHUNK_BYTES = 1 << 16 };
     size_t size, before = out->size;
     do {
-        enum { CHUNK_BYTES = 1 << 16 };
         size = fread(buffer_reserve(out, CHUNK_BYTES), 1, CHUNK_BYTES, file);
         out->size += size;
-    } while (size > 0 && out->size - before <= bytes_max);
+    } while (size == CHUNK_BYTES && out->size - before <= bytes_max);
     if (ferror(file)) {
         e = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
     } else if (out->size - before > bytes_max) {
