@@ -39,14 +39,18 @@ check() {
 # Reads the files from standard input. Limiting the analyzer to 50,000 states per function (default:
 # 225,000) gave the same findings in a third of the time.
 tidy() {
-    output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy-22 --quiet -p "$build" --extra-arg=-Xclang \
+    output=$(xargs -d '\n' -r -P "$(nproc)" -n 4 clang-tidy-22 --quiet -p "$build" "$@" --extra-arg=-Xclang \
         --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1) && return
     echo "$output" | grep -vE ' generated\.$|^\[[0-9/]+\] Processing file '
     false
 }
 
+# The omitted checks apply only to new files. In the others, they report the intended uses of vfork()
+# and MAP_FAILED, a shift that a table keeps in range, and failures of calls such as dirfd().
 tidy_all() {
-    find src tests/history tests/swarm -name '*.c' | tidy
+    omitted=-bugprone-unsafe-functions,-clang-analyzer-core.FixedAddressDereference
+    omitted=$omitted,-clang-analyzer-core.BitwiseShift,-clang-analyzer-unix.StdCLibraryFunctions
+    find src tests/history tests/swarm -name '*.c' | tidy --checks="$omitted"
 }
 
 new_c() {
