@@ -342,11 +342,13 @@ class Tasks(unittest.TestCase):
             self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
 
     def test_node_that_cannot_verify_a_token_asks_for_a_retry(self):
-        cluster = self.enterContext(secured_cluster(apps='{ script = "bundled:tasks" }', n=2))
-        node = cluster.nodes[0]
-        token = users(node, "add", "shop", "--submit", "mail")
+        cluster = self.enterContext(secured_cluster(apps='{ script = "bundled:tasks" }', n=3))
+        leader = cluster.wait_leader()
+        node, other = (x for x in cluster.nodes if x is not leader)
         self.assertEqual(request(node, "POST", "/queues/tasks", " " * 10000, "wrong")[0], 413)
-        for each in cluster.nodes:
+        node.kill(guardian=True)  # It could otherwise find the user in its own log.
+        token = users(leader, "add", "shop", "--submit", "mail")
+        for each in leader, other:
             each.kill(guardian=True)
         node.start()
         self.addCleanup(node.kill, guardian=True)  # A graceful shutdown would wait for a leader.
