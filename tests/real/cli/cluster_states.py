@@ -28,7 +28,7 @@ from troubled_cluster import TroubledCluster, isolate  # noqa: E402
 TIMEOUT = 30
 SHORT_TIMEOUT = 3  # for the states in which a command waits in vain
 OVERRUN = 1.4  # Part of --timeout that a command may take. Waiting twice takes at least 1.5.
-TIMINGS = 3
+TIMEOUT_FACTORS = 1, 2, 3  # for the repetitions of a slow command
 # Commands that run at once. Each can have two of the 64 connections that the local socket accepts.
 CROWD = 30
 SLEEP = 'argv = { "sleep", "600" }'
@@ -326,9 +326,9 @@ class States(TroubledCluster, unittest.TestCase):
     def check_cases(self, state, cases):
         """Runs each (row, output, client). Commands that will wait run at the same time."""
 
-        def run(case):
+        def run(case, factor=1):
             row, output, client = case
-            return self.run_command(row.command, output, client, state.timeout)
+            return self.run_command(row.command, output, client, factor * state.timeout)
 
         with concurrent.futures.ThreadPoolExecutor(
             3 if state.timeout == TIMEOUT else CROWD
@@ -339,12 +339,12 @@ class States(TroubledCluster, unittest.TestCase):
             with self.subTest(row.command, output=output, by_socket=client is self.socket):
                 self.check_format(row, output, result)
                 self.check_result(state, row, result)
-                # A second wait lengthens every run, whereas a busy host delays only some. A slow
-                # command is therefore timed again, without the crowd.
+                # A second wait grows with --timeout, unlike the time that a busy host needs to
+                # compile a script. A slow command is therefore timed again, without the crowd.
                 seconds = result.seconds
-                for _ in range(TIMINGS):
+                for factor in TIMEOUT_FACTORS:
                     if seconds >= OVERRUN * state.timeout:
-                        seconds = run(case).seconds
+                        seconds = run(case, factor).seconds / factor
                 self.assertLess(seconds, OVERRUN * state.timeout)
 
     def list_clients(self, state):
