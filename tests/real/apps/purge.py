@@ -24,10 +24,11 @@ PLACES = {".mk-trace", ".mk-failure-output", ".mk-hook-positions"}
 def find_places(node, app):
     """Returns the entries of files/ that contain the app's marker."""
     root, places = Path(node.data, "files"), set()
-    for path in root.rglob("*"):
-        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-            if f"secret-of-{app}".encode() in path.read_bytes():
-                places.add(path.relative_to(root).parts[0])
+    for directory, _, names in os.walk(root):  # Unlike rglob(), it skips a deleted directory.
+        for path in (Path(directory, name) for name in names):
+            with contextlib.suppress(FileNotFoundError):
+                if f"secret-of-{app}".encode() in path.read_bytes():
+                    places.add(path.relative_to(root).parts[0])
     return places
 
 
