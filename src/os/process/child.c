@@ -184,10 +184,11 @@ static _Noreturn void exec_child(const char *const *argv, char **environment, in
     dup2(output, STDOUT_FILENO);
     dup2(output, STDERR_FILENO);
     int null_fd = open("/dev/null", O_RDONLY | O_CLOEXEC);
-    dup2(null_fd, STDIN_FILENO);
-    close_range(STDERR_FILENO + 1, ~0u, 0);
-    /* execve() does not modify argv. */
-    execve(argv[0], (char *const *)(uintptr_t)argv, environment);
+    if (null_fd >= 0 && dup2(null_fd, STDIN_FILENO) >= 0) {
+        close_range(STDERR_FILENO + 1, ~0u, 0);
+        /* execve() does not modify argv. */
+        execve(argv[0], (char *const *)(uintptr_t)argv, environment);
+    }
     fprintf(stderr, "cannot run %s: %s\n", argv[0], strerror(errno));
     fflush(stderr);
     _exit(EXIT_CANNOT_RUN);
