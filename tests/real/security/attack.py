@@ -13,7 +13,6 @@ import itertools
 import json
 import multiprocessing
 import os
-import pathlib
 import socket
 import sys
 import tempfile
@@ -312,9 +311,10 @@ def under_attack(nodes, attackers):
 
 def disk_mib(node):
     total = 0
-    for path in pathlib.Path(node.data).rglob("*"):
-        with contextlib.suppress(FileNotFoundError):  # The node deletes segments at any time.
-            total += path.stat().st_blocks * 512
+    for directory, _, names in os.walk(node.data):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):  # The node deletes segments at any time.
+                total += os.stat(os.path.join(directory, name)).st_blocks * 512
     return total >> 20
 
 
