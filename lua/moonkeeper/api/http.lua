@@ -357,7 +357,8 @@ local function check_response(res)
     error("route handler must return { status, headers, body }, got " .. type(res), 0)
   end
   for name in pairs(res) do
-    if not names.is_one_of(name, RESPONSE_FIELDS) then
+    -- A route may relay the response to a request, in which retry_after_ms repeats a header.
+    if not names.is_one_of(name, RESPONSE_FIELDS) and name ~= "retry_after_ms" then
       local hint = names.suggest(names.nearest(tostring(name), RESPONSE_FIELDS), RESPONSE_FIELDS)
       error(("a route's response has no field '%s'; %s"):format(tostring(name), hint), 0)
     end

@@ -88,6 +88,14 @@ t.it("timers, event hooks and routes may return a failure", function()
   t.eq(c:events { name = "error" }, {})
 end)
 
+t.it("a route may return a response that has Retry-After", function()
+  local c <close> =
+    app.start 'mk.http.route("GET", "/proxy", function() return mk.http.get "http://shop/" end)'
+  c:http_server("http://shop/", { status = 429, headers = { ["retry-after"] = "3" } })
+  local response = t.ok(c:node(1):http("GET", "/proxy"))
+  t.eq({ response.status, response.headers["retry-after"] }, { 429, "3" })
+end)
+
 t.it("an unexamined result can be iterated, changed, encoded and logged", function()
   local c <close> = start ""
   local fields, json, first = c:node(1):eval [[
