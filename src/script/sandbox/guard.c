@@ -1,5 +1,5 @@
-/* Restricted pcall, xpcall and setmetatable. Protected calls cannot catch a task kill. Finalizers
- * are ignored because they would run at arbitrary times, outside any CPU budget. */
+/* Restricted pcall, xpcall, setmetatable and next. Protected calls cannot catch a task kill.
+ * Finalizers are ignored because they would run at arbitrary times, outside any CPU budget. */
 #include <lauxlib.h>
 
 #include "lua/value.h"
@@ -118,12 +118,30 @@ int guard_setmetatable(lua_State *L)
     return 1;
 }
 
+/* Like the standard next, which would find a stand-in empty. */
+static int guard_next(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    lua_settop(L, 2);
+    if (lua_getmetatable(L, 1)) {
+        lua_pop(L, 1);
+        value_check_stand_in(L, 1);
+        value_resolve_stand_in(L, 1);
+    }
+    if (lua_next(L, 1) != 0) {
+        return 2;
+    }
+    lua_pushnil(L);
+    return 1;
+}
+
 void guard_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"pcall", guard_pcall},
         {"xpcall", guard_xpcall},
         {"setmetatable", guard_setmetatable},
+        {"next", guard_next},
         {NULL, NULL},
     };
     lua_pushglobaltable(L);

@@ -13,7 +13,7 @@ struct script_app;
 /* Stack: [-0, +0]. Raises: out of memory. */
 void sandbox_open(lua_State *L, const struct script_app *app);
 
-/* guard.c: installs the restricted pcall, xpcall and setmetatable. Stack: [-0, +0]. */
+/* guard.c: installs the restricted pcall, xpcall, setmetatable and next. Stack: [-0, +0]. */
 void guard_open(lua_State *L);
 /* guard.c: the Lua function setmetatable. */
 int guard_setmetatable(lua_State *L);

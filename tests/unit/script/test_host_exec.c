@@ -46,6 +46,17 @@ static void run_returns_output_and_exit_status(void **state)
            "code 3 out. err. 1", "signal USR1 nil false", "argv no|shell $HOME|;|*|");
 }
 
+/* The simulator has its own `next`, so no scenario covers this. */
+static void next_iterates_over_an_unexamined_result(void **state)
+{
+    (void)state;
+    EXPECT("local fields = {}\n"
+           "for name, value in next, run({ 'sh', '-c', 'exit 3' }) do fields[name] = value end\n"
+           "say('code', tostring(fields.code))\n"
+           "say(select(2, pcall(next, run({ 'head', '-c', '1048577', '/dev/zero' }))))",
+           "code 3", "exceeds 1 MiB");
+}
+
 static void run_passes_stdin_env_and_cwd(void **state)
 {
     (void)state;
@@ -478,6 +489,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(run_returns_output_and_exit_status),
+        cmocka_unit_test(next_iterates_over_an_unexamined_result),
         cmocka_unit_test(run_passes_stdin_env_and_cwd),
         cmocka_unit_test(invalid_commands_are_rejected),
         cmocka_unit_test(timeout_sends_term_then_kill),
