@@ -8,7 +8,7 @@ local core = require "moonkeeper.core"
 
 local OUTCOME_FIELDS = { status = true, code = true, signal = true, timed_out = true }
 local UNEXAMINED = "%s. The result was returned without being examined; if a failure should "
-  .. "count as success, examine it or pass check = false"
+  .. "count as success, examine it, or pass check = false to mk.http or mk.exec.run"
 
 local guarded_result = {}
 
