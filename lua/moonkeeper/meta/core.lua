@@ -164,6 +164,11 @@ function core.cluster_version(...) end
 ---@return any ...
 function core.config(...) end
 
+-- contains_secret(text) -> true if the text has a whole secret of the app, or one of its lines
+-- (src/script/api/log.c)
+---@return any ...
+function core.contains_secret(...) end
+
 -- count_defers() -> the number of the script's functions that the current task has deferred
 -- (src/script/api/task_scope.c)
 ---@return any ...

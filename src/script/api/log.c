@@ -198,6 +198,15 @@ static int core_mask_secrets(lua_State *L)
     return 1;
 }
 
+/* contains_secret(text) -> true if the text has a whole secret of the app, or one of its lines */
+static int core_contains_secret(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    lua_pushboolean(L, secrets_occur_in(thread_app(L)->secrets, bytes_of(text, size)));
+    return 1;
+}
+
 /* measure_maskable(text) -> the size of the part of unfinished output that ends within no secret */
 static int core_measure_maskable(lua_State *L)
 {
@@ -265,6 +274,7 @@ void api_log_add(lua_State *L)
         {"observe_failure", core_observe_failure},
         {"add_secret", core_add_secret},
         {"mask_secrets", core_mask_secrets},
+        {"contains_secret", core_contains_secret},
         {"measure_maskable", core_measure_maskable},
         {"has_secrets", core_has_secrets},
         {"user_files", core_user_files},

@@ -207,8 +207,13 @@ static void match_initial(const struct secret *first, struct bytes text, size_t 
         const size_t size = measure(skip(text, offset), slice_bytes(s->value));
         const bool is_word = (offset == 0 || !isalnum(text.data[offset - 1])) &&
                              (offset + size == text.size || !isalnum(text.data[offset + size]));
-        if (size > best->size_bytes && (is_word || s->value.size >= PART_BYTES_MIN)) {
-            *best = (struct secret_match){size, s->label};
+        if (!is_word && s->value.size < PART_BYTES_MIN) {
+            continue;
+        }
+        best->has_whole |= size >= min_u64(s->value.size, INCOMPLETE_BYTES_MAX);
+        if (size > best->size_bytes) {
+            best->size_bytes = size;
+            best->label = s->label;
         }
     }
 }
@@ -229,11 +234,22 @@ struct secret_match secrets_match(const struct secrets *set, struct bytes text, 
         for (const struct secret *s = set->first; s != NULL; s = s->next) {
             const size_t size = measure_remainder(skip(text, offset), slice_bytes(s->value));
             if (size > best.size_bytes) {
-                best = (struct secret_match){size, s->label};
+                best.size_bytes = size;
+                best.label = s->label;
             }
         }
     }
     return best;
+}
+
+bool secrets_occur_in(const struct secrets *set, struct bytes text)
+{
+    for (size_t at = 0; at < text.size; at++) {
+        if (secrets_match(set, text, at).has_whole) {
+            return true;
+        }
+    }
+    return false;
 }
 
 /* ---- masking --------------------------------------------------------------------------------- */

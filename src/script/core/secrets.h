@@ -24,9 +24,13 @@ void secrets_free(struct secrets *set);
 struct secret_match {
     size_t size_bytes; /* 0 if there is no match */
     const char *label; /* borrowed from the set */
+    bool has_whole;    /* Some secret starts there, and no cut ends it within 4 KiB. */
 };
 /* Returns the longest secret that starts at an offset within the text. */
 struct secret_match secrets_match(const struct secrets *set, struct bytes text, size_t offset);
+/* Returns true if the text contains a whole secret, or one of its lines. A part does not count,
+ * because it can be an ordinary word, such as the name of the database in a URL. */
+bool secrets_occur_in(const struct secrets *set, struct bytes text);
 /* Appends the text to out, with "<LABEL>" in place of each secret. */
 void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out);
 /* Returns how much of a text that more output may continue can be masked by itself. The rest is an

@@ -138,6 +138,21 @@ t.it("a task's result is masked if one of its programs has printed a secret", fu
   t.eq(run "chosen", "sesame")
 end)
 
+t.it("a task's result is intact if its programs have printed only words of a secret", function()
+  local c <close> = t.cluster { n = 1 }
+  local output = "orders\nConnecting to postgres... done\npostgres"
+  c:program("list", { run_ms = 10, stdout = output })
+  c:start()
+  c:wait_leader()
+  t.ok(c:node(1):eval "return mk.fs.write('/secret', 'postgres://app:sesame@db/orders')")
+  local source =
+    'mk.queue("q"):define { a = { run = function() return mk.exec.run { "list" } end } }'
+  local config = { source = source, url = { from_file = "/secret" } }
+  t.ok(c:deploy("q", "tests/scenarios/scripts/source.lua", { config = config }))
+  local result = c:node(1):eval "local q = mk.queue 'q' return q:wait(assert(q:submit 'a')).result"
+  t.eq(result.stdout, output)
+end)
+
 t.it("a long line of a program is not cut within a secret for the log", function()
   local c <close> = t.cluster { n = 1 }
   c:program("dump", { stdout = ("sesame."):rep(5000) .. "\n" })

@@ -71,6 +71,36 @@ static void the_longest_value_wins_and_keeps_its_label(void **state)
     secrets_free(copy);
 }
 
+static void only_a_whole_value_occurs_in_a_text(void **state)
+{
+    (void)state;
+    struct secrets *set = NULL;
+    secrets_add(&set, bytes_of_string("sesame"), NULL);
+    secrets_add(&set, bytes_of_string("sesame seed"), NULL);
+    secrets_add(&set, bytes_of_string("postgres://db/orders"), NULL);
+    assert_false(secrets_occur_in(set, bytes_of_string("orders in postgres... or postgres")));
+    assert_true(secrets_occur_in(set, bytes_of_string("-postgres:%2F%2Fdb%2Forders")));
+    assert_true(secrets_occur_in(set, bytes_of_string("sesame se")));
+    secrets_free(set);
+}
+
+static void a_long_value_occurs_wherever_a_chunk_ends(void **state)
+{
+    (void)state;
+    uint8_t value[6000];
+    for (size_t i = 0; i < sizeof value; i++) {
+        value[i] = i == 0 ? 'x' : (uint8_t)('0' + i % 10);
+    }
+    struct secrets *set = NULL;
+    secrets_add(&set, bytes_of(value, sizeof value), NULL);
+    static const size_t chunk_sizes[] = {5, 4095, 4096, 4097, 5999};
+    for (size_t i = 0; i < sizeof chunk_sizes / sizeof *chunk_sizes; i++) {
+        const struct bytes chunk = bytes_of(value, chunk_sizes[i]);
+        assert_true(secrets_occur_in(set, chunk) || secrets_measure_complete(set, chunk) == 0);
+    }
+    secrets_free(set);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -79,6 +109,8 @@ int main(void)
         cmocka_unit_test(each_line_of_a_value_is_masked),
         cmocka_unit_test(a_part_is_masked_only_next_to_a_cut),
         cmocka_unit_test(the_longest_value_wins_and_keeps_its_label),
+        cmocka_unit_test(only_a_whole_value_occurs_in_a_text),
+        cmocka_unit_test(a_long_value_occurs_wherever_a_chunk_ends),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -31,7 +31,7 @@ function printed_secrets.new_scanner()
   return function(stream, data)
     if not watch.has_found then
       local text = unfinished[stream] .. data
-      watch.has_found = core.mask_secrets(text) ~= text
+      watch.has_found = core.contains_secret(text)
       unfinished[stream] = text:sub(core.measure_maskable(text) + 1)
     end
   end
