@@ -1,7 +1,10 @@
 #include "os/file_access.h"
 
+#include <endian.h>
 #include <errno.h>
 #include <linux/limits.h>
+#include <linux/posix_acl.h>
+#include <linux/posix_acl_xattr.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/xattr.h>
@@ -19,6 +22,20 @@ static bool is_absent(int error)
     return error == ENODATA || error == ENOTSUP;
 }
 
+/* Clears the entries of an ACL that correspond to the mode's bits for the group and for others. */
+static void close_acl(char *acl, size_t size_bytes)
+{
+    struct posix_acl_xattr_entry entry;
+    for (size_t at = sizeof(struct posix_acl_xattr_header); at + sizeof entry <= size_bytes;
+         at += sizeof entry) {
+        memcpy(&entry, acl + at, sizeof entry);
+        if (le16toh(entry.e_tag) == ACL_MASK || le16toh(entry.e_tag) == ACL_OTHER) {
+            entry.e_perm = 0;
+            memcpy(acl + at, &entry, sizeof entry);
+        }
+    }
+}
+
 /* Changes the attribute only if it differs, because setting a label can need a privilege. */
 static bool copy_attribute(const char *path, int descriptor, const char *name, struct values *v)
 {
@@ -30,6 +47,9 @@ static bool copy_attribute(const char *path, int descriptor, const char *name, s
     if (size < 0) {
         const bool has_inherited_acl = present_size >= 0 && strcmp(name, POSIX_ACL) == 0;
         return !has_inherited_acl || fremovexattr(descriptor, name) == 0;
+    }
+    if (strcmp(name, POSIX_ACL) == 0) {
+        close_acl(v->wanted, (size_t)size);
     }
     if (present_size == size && memcmp(v->present, v->wanted, (size_t)size) == 0) {
         return true;

@@ -5,8 +5,8 @@
 #include "base/err.h"
 
 /* Gives an open file the attributes of the file at `path`, which it will replace. Removes an ACL
- * that it has inherited from its directory if that file has none. Errors: those of the file system,
- * with errno set. */
+ * that it has inherited from its directory if that file has none. A POSIX ACL admits only the owner
+ * until the caller sets the mode. Errors: those of the file system, with errno set. */
 enum err file_access_copy(const char *path, int descriptor);
 
 #endif

@@ -17,6 +17,7 @@
 
 #include "base/alloc.h"
 #include "base/queue.h"
+#include "os/file_access.h"
 #include "os/script_files.h"
 #include "wire/file_reply.h"
 #include "wire/reader.h"
@@ -214,6 +215,23 @@ static void overwrite_neither_drops_nor_inherits_an_acl(void **state)
     assert_int_equal(getxattr(temp_path(f, "without"), ACCESS_ACL, found, sizeof found), -1);
 }
 
+/* Whoever opens the temporary file keeps that access after its mode and group have changed. */
+static void copied_acl_admits_nobody_until_the_mode_is_set(void **state)
+{
+    struct fixture *f = *state;
+    expect_write(f, temp_path(f, "old"), "one", ERR_OK, NULL);
+    if (setxattr(temp_path(f, "old"), ACCESS_ACL, acl, sizeof acl - 1, 0) != 0) {
+        skip(); /* The file system has no ACLs. */
+    }
+    assert_int_equal(chmod(temp_path(f, "old"), 0644), 0);
+    const int descriptor = open(temp_path(f, "new"), O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    assert_int_equal(file_access_copy(temp_path(f, "old"), descriptor), ERR_OK);
+    struct stat status;
+    assert_int_equal(fstat(descriptor, &status), 0);
+    close(descriptor);
+    assert_int_equal(status.st_mode & 0777, 0600);
+}
+
 static void mode_applies_to_new_and_existing_files(void **state)
 {
     static const int modes[] = {0600, 0777, 0400};
@@ -391,6 +409,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_neither_drops_nor_inherits_an_acl, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(copied_acl_admits_nobody_until_the_mode_is_set, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(mode_applies_to_new_and_existing_files, set_up, tear_down),
         cmocka_unit_test_setup_teardown(temporary_files_of_other_nodes_are_preserved, set_up,
