@@ -151,11 +151,6 @@ end
 
 -- Processes the oldest pending event. Returns the delay before the next step, or nil if idle.
 function Sender:step()
-  -- Some receivers reject every event while the URL is wrong, and it may have been corrected.
-  if not self.has_reopened and self.outbox:reopen_rejected(self.deliveries.rejected_events) then
-    return 0
-  end
-  self.has_reopened = true
   local pending, finished = self.outbox:sorted()
   for _, item in ipairs(pending) do
     if self.deliveries.accepted[item.value.id] then
@@ -163,6 +158,12 @@ function Sender:step()
       return 0
     end
   end
+  -- Some receivers reject every event while the URL is wrong, and it may have been corrected. All
+  -- acceptances must be recorded by now, or an event could be resent after a later one.
+  if not self.has_reopened and self.outbox:reopen_rejected(self.deliveries.rejected_events) then
+    return 0
+  end
+  self.has_reopened = true
   self.outbox:trim(finished)
   if #pending == 0 then
     return nil
