@@ -487,17 +487,22 @@ t.it("remains an error on the former leader for a moment [slow]", function()
   end
 end)
 
-t.it("is not resolved in the history until it works on some leader [slow]", function()
-  local function list_resolved()
-    local nodes = {}
-    local reply = t.ok(c:leader():eval 'return require("moonkeeper.core").request "events"')
-    for _, event in ipairs(reply.events) do
-      if event.kind == "problem_resolved" and event.app == "poster" then
-        nodes[event.nodes[1]] = true
+-- Returns the nodes that have recorded a resolution, as a set.
+local function list_resolved()
+  local nodes = {}
+  local reply = t.ok(c:leader():eval 'return require("moonkeeper.core").request "events"')
+  for _, event in ipairs(reply.events) do
+    if event.kind == "problem_resolved" and event.app == "poster" then
+      for _, node in ipairs(event.nodes) do
+        nodes[node] = true
       end
     end
-    return nodes
   end
+  return nodes
+end
+
+-- Lets the work fail on two leaders in turn. Returns the first, which holds back its resolution.
+local function fail_on_two_leaders()
   start({}, { event_history = true })
   is_broken = { true, true, true }
   c:run_for(15000)
@@ -505,10 +510,24 @@ t.it("is not resolved in the history until it works on some leader [slow]", func
   t.ok(c:transfer())
   c:run_for(20000)
   t.eq(list_resolved(), {})
+  return former
+end
+
+t.it("is not resolved in the history until it works on some leader [slow]", function()
+  local former = fail_on_two_leaders()
   is_broken = {}
   c:run_for(30000)
   t.eq(find_error(), nil)
   t.ok(list_resolved()["n" .. former.id])
+end, LONG)
+
+t.it("is resolved in the history when its app is removed [slow]", function()
+  local former = fail_on_two_leaders()
+  t.ok(c:remove_app "poster")
+  c:run_until(function()
+    return list_resolved()["n" .. former.id] and list_resolved()[tostring(c:leader())]
+  end, 20000, "both leaders record the resolution")
+  t.eq(find_error(), nil)
 end, LONG)
 
 t.it("returns to a node whose drain is not complete", function()
