@@ -113,6 +113,11 @@ function core.changes(...) end
 ---@return any ...
 function core.check(...) end
 
+-- check_examined(...): raises the error if the results of a callback have an unexamined failure
+-- (src/script/api/task_outcome.c)
+---@return any ...
+function core.check_examined(...) end
+
 -- check_permission(permission): raises an error if the permission is unknown
 -- (src/script/api/cluster.c)
 ---@return any ...

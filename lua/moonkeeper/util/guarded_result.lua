@@ -63,7 +63,7 @@ end
 --- Returns the value that the script receives for a result. If neither text is given, that is the
 --- result itself.
 ---@param result table
----@param failure string? How the request or the program has failed. See check().
+---@param failure string? How the request or the program has failed. See core.check_examined().
 ---@param cut_error string? Error for a use of `stdout` before `truncated` has been read.
 ---@return table
 function guarded_result.new(result, failure, cut_error)
@@ -83,18 +83,6 @@ function guarded_result.new(result, failure, cut_error)
     result.stdout = nil
   end
   return core.stand_in(result, guard)
-end
-
---- Raises the failure of a result whose outcome the script has not read. Takes the first two values
---- that a callback has returned, because pcall puts the result second.
----@param first any
----@param second any
-function guarded_result.check(first, second)
-  local guard = getmetatable(first == true and second or first)
-  local failure = type(guard) == "table" and rawget(guard, "unexamined_failure")
-  if failure then
-    error(failure, 0)
-  end
 end
 
 return guarded_result

@@ -160,6 +160,12 @@ static int core_check_results(lua_State *L)
     return failure_check_results(L);
 }
 
+/* check_examined(...): raises the error if the results of a callback have an unexamined failure */
+static int core_check_examined(lua_State *L)
+{
+    return failure_convert_unexamined(L, 1) ? lua_error(L) : 0;
+}
+
 /* stand_in(contents, metatable) -> an empty table with the metatable; see value_contents_key */
 static int core_stand_in(lua_State *L)
 {
@@ -208,6 +214,7 @@ void api_task_outcome_add(lua_State *L)
         {"explain_timeout", core_explain_timeout},
         {"locate", core_locate},
         {"error", core_error},
+        {"check_examined", core_check_examined},
         {"check_results", core_check_results},
         {"stand_in", core_stand_in},
         {"resolve_stand_in", core_resolve_stand_in},

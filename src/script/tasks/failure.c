@@ -66,18 +66,41 @@ void failure_convert_retry(lua_State *L, int first)
     }
 }
 
-void failure_convert_unexamined(lua_State *L, int first)
+/* Pushes the unexamined failure of the value at an absolute index, or of a value in that table, such
+ * as the list from mk.task.map. Returns false if there is none. Stack: [-0, +(0|1)]. */
+static bool push_unexamined(lua_State *L, int index)
 {
-    luaL_checkstack(L, 2, "results");
+    static const char FIELD[] = "unexamined_failure";
+    if (!lua_istable(L, index)) {
+        return false;
+    }
+    if (luaL_getmetafield(L, index, FIELD) != LUA_TNIL) {
+        return true;
+    }
+    for (lua_pushnil(L); lua_next(L, index) != 0; lua_pop(L, 1)) {
+        if (luaL_getmetafield(L, -1, FIELD) != LUA_TNIL) {
+            lua_replace(L, -3);
+            lua_pop(L, 1);
+            return true;
+        }
+    }
+    return false;
+}
+
+bool failure_convert_unexamined(lua_State *L, int first)
+{
+    luaL_checkstack(L, 4, "results");
     /* pcall puts the result second. */
     const bool is_second = lua_isboolean(L, first) && lua_toboolean(L, first);
     const int index = is_second ? first + 1 : first;
-    if (lua_gettop(L) >= index && luaL_getmetafield(L, index, "unexamined_failure") != LUA_TNIL) {
-        lua_replace(L, first);
-        lua_settop(L, first);
-        lua_pushnil(L);
-        lua_insert(L, first);
+    if (lua_gettop(L) < index || !push_unexamined(L, index)) {
+        return false;
     }
+    lua_replace(L, first);
+    lua_settop(L, first);
+    lua_pushnil(L);
+    lua_insert(L, first);
+    return true;
 }
 
 int failure_check_results(lua_State *L)

@@ -47,8 +47,9 @@ int failure_check_results(lua_State *L);
  * that value. Raises: out of memory. */
 void failure_convert_retry(lua_State *L, int first);
 /* If those results begin with a failed response or program result that the script has not examined
- * (lua/moonkeeper/util/guarded_result.lua), replaces them with nil and an error. Raises: out of memory. */
-void failure_convert_unexamined(lua_State *L, int first);
+ * (lua/moonkeeper/util/guarded_result.lua), or with a table that has one, replaces them with nil and
+ * an error, and returns true. Raises: out of memory. */
+bool failure_convert_unexamined(lua_State *L, int first);
 
 /* Marks the start of a callback that the task calls directly, and that therefore has no owner of its
  * own. Until the next call, an uncaught error in a task that the callback has started sets

@@ -6,7 +6,6 @@
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
-local guarded_result = require "moonkeeper.util.guarded_result"
 local names = require "moonkeeper.util.names"
 local open_watch = require "moonkeeper.api.watch"
 
@@ -93,7 +92,7 @@ local function wrap_script(fn)
       result, err = fn(nil)
     end
     if result then
-      guarded_result.check(result, err)
+      core.check_examined(result, err)
     end
     return result, err
   end

@@ -20,7 +20,6 @@ local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local feedback = require "moonkeeper.util.feedback"
-local guarded_result = require "moonkeeper.util.guarded_result"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
 local Retry = require "moonkeeper.util.retry_request"
@@ -228,7 +227,7 @@ function Consumer:call_handler(items, is_partial)
   conflicts.begin_batch(items, self.first_conflicts, self.is_serial)
   local _ <close> = setmetatable({ consumer = self }, RaisedConflict)
   local result, err = self.handler(changes, self.lead)
-  guarded_result.check(result, err)
+  core.check_examined(result, err)
   if getmetatable(result) == Retry then
     return result
   elseif getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
