@@ -161,6 +161,21 @@ t.it("a program gets the token of the enclosing work, and not that of an acquire
   t.eq(programs[2].env.MOONKEEPER_FENCE_KEY, "lock/singleton/s/holder")
 end)
 
+t.it("a program that is given the token of one of its holders also gets their key", function()
+  local notes, programs = run(
+    [[mk.while_leader("l", function(lead)
+      note(lead.key)
+      mk.exec.run({ "a" }, { env = { MOONKEEPER_FENCE = lead.token } })
+      with(function() mk.exec.run({ "a" }, { env = { MOONKEEPER_FENCE = tostring(lead.token) } }) end)
+      mk.exec.run({ "a" }, { env = { MOONKEEPER_FENCE = "123456" } })
+    end)]],
+    { a = { run_ms = 1 } }
+  )
+  t.eq(programs[1].env.MOONKEEPER_FENCE_KEY, notes[1])
+  t.match(programs[2].env.MOONKEEPER_FENCE_KEY, "^all/%d+," .. notes[1] .. ",%d+,%d+,lock/")
+  t.eq(programs[3].env.MOONKEEPER_FENCE_KEY, nil)
+end)
+
 t.it("the fence key of a cron run needs no escaping in a URL", function()
   local jobs = { { name = "a", schedule = "* * * * *", argv = { "a" }, tz = "Europe/Paris" } }
   local c <close> =

@@ -157,8 +157,21 @@ end
 
 -- ---- programs -----------------------------------------------------------------------------------
 
+-- Returns the holders, beginning with the one that has the given token, or nil if none has it.
+---@param holders fence.Holder[]
+---@return fence.Holder[]?
+local function select_by_token(holders, token)
+  for _, holder in ipairs(holders) do
+    if holder.token == tonumber(token) then
+      return put_first(holder, holders)
+    end
+  end
+  return nil
+end
+
 --- Returns a copy of `env` with the variables that fence the writes of a program, or `env` itself
---- if there is no holder. A token that the caller has put in `env` is kept.
+--- if there is no holder. A token that the caller has put in `env` is kept, and gets a key only if
+--- it belongs to one of the holders.
 ---@param acquired lease.Hold[] The acquired locks under which the program runs.
 ---@param owner mk.Task? The task that owns the program, if it is not the current one.
 function fence.environment(env, acquired, owner)
@@ -173,9 +186,10 @@ function fence.environment(env, acquired, owner)
     return env
   end
   local merged = {}
-  if not (env and env.MOONKEEPER_FENCE) then
-    merged.MOONKEEPER_FENCE = tostring(holders[1].token)
-    merged.MOONKEEPER_FENCE_KEY = format_key(holders)
+  local selected = select_by_token(holders, env and env.MOONKEEPER_FENCE or holders[1].token)
+  if selected then
+    merged.MOONKEEPER_FENCE = tostring(selected[1].token)
+    merged.MOONKEEPER_FENCE_KEY = format_key(selected)
   end
   for name, value in pairs(env or {}) do
     merged[name] = value
