@@ -176,6 +176,23 @@ t.it("restarted leader-only work waits for the singleton that a rollback removes
   t.ge(restarted.started_ms, list_runs("b")[1].ended_ms or math.huge)
 end, LONG)
 
+t.it(
+  "restarted work does not wait for a singleton that another app has taken over [slow]",
+  function()
+    local kept = { work("singleton", "kept", { program = "other" }), work("leader", "lead") }
+    t.ok(deploy { work("singleton", "moved", { nodes = { "n" .. first } }), table.unpack(kept) })
+    t.ok(c:deploy("next", "tests/scenarios/scripts/declared_work.lua", {
+      config = { work = { work("singleton", "moved", { nodes = { "n" .. leader } }) } },
+      trial_ms = 0,
+    }))
+    t.ok(deploy(kept, { edition = 2 }))
+    t.eq(wait_running("moved", 0).node, leader)
+    wait_running("kept", 0)
+    wait_running("lead", 0)
+  end,
+  LONG
+)
+
 t.it("leader-only work becomes a singleton of the same name after its cleanup", function()
   c:program("undo", { run_ms = 1000 })
   t.ok(deploy({ work("leader", "a", { cleanup = "undo", program = "other" }) }, { trial_ms = 0 }))

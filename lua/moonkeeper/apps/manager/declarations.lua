@@ -11,6 +11,7 @@
 -- of work, and an `instance` is an apps.Instance.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.api.kv"
 local loop = require "moonkeeper.apps.loop"
 local names = require "moonkeeper.util.names"
@@ -51,16 +52,40 @@ local function list_work(instance)
   return work
 end
 
--- Returns true if the record's node may still run the work. Only that node knows of its leader-only
--- work.
-local function may_be_running(record, title)
-  if record.node == me then
-    local name = succession.parse_title(title, succession.LEADER_WORK)
-    if name then
-      return host.has_leader_tenure(record.app, name)
+local function is_holding(app_status, name, token)
+  for _, singleton in ipairs(app_status.singletons or {}) do
+    if singleton.name == name and singleton.token == token then
+      return singleton.state == "starting" or singleton.state == "running"
     end
   end
-  return succession.may_hold(record.node, title)
+  return false
+end
+
+-- Returns true if an app other than `app` holds the singleton on this node. The holder's key names
+-- only the node.
+local function is_held_by_other_app(app, name)
+  local _, _, holder = kv.get(keys.path(name, "holder"), { read = "local" })
+  local status = holder and core.request "status"
+  for _, other in ipairs(status and status.apps or {}) do
+    if other.app ~= app and is_holding(other, name, holder.version) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Returns true if the record's node may still run the work. Only that node knows of its leader-only
+-- work, and of the app that holds a singleton.
+local function may_be_running(record, title)
+  if record.node ~= me then
+    return succession.may_hold(record.node, title)
+  end
+  local name = succession.parse_title(title, succession.LEADER_WORK)
+  if name then
+    return host.has_leader_tenure(record.app, name)
+  end
+  name = succession.parse_title(title, succession.SINGLETON)
+  return succession.may_hold(me, title) and not is_held_by_other_app(record.app, name)
 end
 
 -- Returns true if no work of the declaration is running on the record's node. The work that has its
