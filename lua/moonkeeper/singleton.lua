@@ -62,7 +62,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
 --- One singleton on this node. Besides its options and the fields below, which this file maintains,
 --- it has a group of fields for each module. The constructor gives those their first values.
----@class singleton.Record: singleton.ModuleFields, rivals.Fields
+---@class singleton.Record: singleton.ModuleFields, rivals.Fields, succession.Work
 ---@field name string
 ---@field title string Name in messages and in moonkeeper.singleton.succession.
 ---@field fn function The work.

@@ -113,7 +113,7 @@ local function wait_for_succession(self)
     self.wait_reason = reason
     state.update(self)
   end
-  succession.wait(self.title, function(ms, reason)
+  succession.wait(self, function(ms, reason)
     set_reason(reason)
     state.wait_until(self, state.must_exit, ms)
     return state.must_exit(self)
@@ -148,7 +148,7 @@ local function claim_and_hold(self, lease, predecessor)
     return
   end
   -- Only a check that follows the claim is certain to see a conflicting start.
-  if self.is_declared and succession.find_obstacle(self.title) then
+  if self.is_declared and succession.find_obstacle(self) then
     return
   end
   -- If the app began to stop during the claim, the lease is already being revoked; see

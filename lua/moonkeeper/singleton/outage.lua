@@ -233,7 +233,7 @@ local function is_removed_by_deployment(self)
   if not self.is_declared then
     return false
   end
-  local obstacle = succession.find_obstacle(self.title)
+  local obstacle = succession.find_obstacle(self)
   return obstacle and obstacle.is_removed
 end
 

@@ -1,9 +1,9 @@
 -- Orders the exclusive work of two versions of a deployed app, because work that one version adds
 -- may be the other's work under a new name:
 --
---   Work starts only if the wanted version declares it. In that version, it starts only after the
---   work that the version removes has ended. In any other, it starts only beside work with which it
---   shares a version.
+--   Work starts only if the wanted version declares it. If that version adds or restarts the work,
+--   it starts only after the work that the version removes has ended. Otherwise, it starts only
+--   beside work with which it shares a version.
 --
 -- A version declares the singletons and the leader-only work that it registers while it loads or
 -- applies settings. The wanted version is the one on trial once a node has loaded it, or else the
@@ -17,7 +17,8 @@
 --
 -- For example, version 1 has the singletons A and B, and version 2 has B and C. A node with version
 -- 2 starts neither B nor C until A has ended. For that node, A is a leftover, and A and B are its
--- companions. A node that still has version 1 may start B beside C.
+-- companions. A node that still has version 1 may start B beside C. If version 2 is applied without
+-- creating B again, B does not wait, so that a slow stop of A cannot delay its failover.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
@@ -52,9 +53,15 @@ local BARRIER_MS = 1000
 ---@field node string
 ---@field companions table<string, true> All work of the version to which it belongs.
 
+--- Declared work, from its creation by the script until its withdrawal.
+---@class succession.Work
+---@field title string
+---@field is_established boolean? True once it has nothing left to wait for in a declared version.
+
 ---@class succession.View What the rule needs to know about an app.
----@field own table<string, true> The work in this node's latest declaration. Empty while it is
---- unknown which work the loaded version removes.
+---@field own table<string, true> The work in this node's latest declaration.
+---@field is_declared boolean? True if a node has declared the version that this node has loaded.
+---@field may_remove boolean? True while it is unknown which work that version removes.
 ---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
 ---@field is_own_wanted boolean? True if this node runs the wanted version.
 ---@field leftovers succession.Leftover[]
@@ -257,25 +264,28 @@ local function read_view(app, loaded_number)
   local is_loaded = wanted and wanted.version == loaded_number
   local own_version = is_loaded and wanted.id or own.version
   local own_work = by_version[own_version]
-  -- The declaration follows the load, which lasts until the slowest restart is over. If the load
-  -- removes nothing, the former declaration serves meanwhile, so that no other restart is delayed.
-  if not own_work and keeps_all(by_version[own.version]) then
+  view.is_declared = own_work ~= nil
+  -- The declaration follows the load, which lasts until the slowest restart is over. The former
+  -- declaration serves meanwhile, so that a load that removes nothing delays no other restart.
+  if not own_work then
     own_work = by_version[own.version]
+    view.may_remove = not keeps_all(own_work)
   end
-  if own_work then
-    view.own = own.work
-    view.is_own_wanted = wanted ~= nil and wanted.id == own_version
-    view.leftovers = list_leftovers(records, by_version, own_work)
-  end
+  view.own = own.work
+  view.is_own_wanted = wanted ~= nil and wanted.id == own_version
+  view.leftovers = list_leftovers(records, by_version, own_work)
   return view
 end
 
--- Returns an obstacle if the given work must wait for a leftover. Work of the wanted version waits
--- even if it keeps its name, because it may have taken over the duties of the leftover.
+-- Returns an obstacle if the given work must wait for a leftover. Work that the wanted version has
+-- created waits even if it keeps its name, because it may have taken over the leftover's duties.
+---@param work succession.Work
 ---@return succession.Obstacle?
-local function find_conflict(view, title)
+local function find_conflict(view, work)
+  local title = work.title
+  local is_successor = view.is_own_wanted and not work.is_established
   for _, leftover in ipairs(view.leftovers) do
-    if view.is_own_wanted or not leftover.companions[title] then
+    if is_successor or not leftover.companions[title] then
       return {
         node = leftover.node,
         reason = ("%s waits until %s has ended on %s"):format(title, leftover.title, leftover.node),
@@ -293,7 +303,7 @@ function succession.find_any_conflict(app)
     return nil
   end
   for _, title in ipairs(names.sorted_keys(view.own)) do
-    local conflict = find_conflict(view, title)
+    local conflict = find_conflict(view, { title = title })
     if conflict then
       return conflict
     end
@@ -325,13 +335,15 @@ local function read_shared_view()
 end
 
 --- Returns what keeps declared work of this app from starting, or nil.
+---@param work succession.Work
 ---@return succession.Obstacle?
-function succession.find_obstacle(title)
+function succession.find_obstacle(work)
+  local title = work.title
   local view = read_shared_view()
   if not view then
     return { reason = title .. " waits until this node can read the app's declarations" }
   end
-  if not view.own[title] then
+  if not view.own[title] or (view.may_remove and not work.is_established) then
     if not view.is_refreshing then -- One request serves all callers that share the view.
       view.is_refreshing = true
       request_refresh(me)
@@ -341,7 +353,11 @@ function succession.find_obstacle(title)
   if view.wanted and not view.wanted[title] then
     return { reason = title .. " is being removed", is_removed = true }
   end
-  return find_conflict(view, title)
+  local conflict = find_conflict(view, work)
+  if not conflict and view.is_own_wanted and view.is_declared then
+    work.is_established = true
+  end
+  return conflict
 end
 
 -- title of the work whose wait is reported; one problem stands for all waits of the app
@@ -381,8 +397,10 @@ local function report_wait(title, obstacle, waited_ms)
 end
 
 --- Waits until declared work of this app may start.
+---@param work succession.Work
 ---@param pause fun(ms: integer, reason: string): boolean? Sleeps. Returns true to abandon the wait.
-function succession.wait(title, pause)
+function succession.wait(work, pause)
+  local title = work.title
   local since_ms = core.now_ms()
   local polls = 0
   local _ <close> = setmetatable({}, {
@@ -391,7 +409,7 @@ function succession.wait(title, pause)
     end,
   })
   while true do
-    local obstacle = succession.find_obstacle(title)
+    local obstacle = succession.find_obstacle(work)
     if not obstacle then
       return
     end
@@ -407,7 +425,7 @@ end
 
 --- Waits until declared leader-only work may start.
 function succession.wait_for_leader_work(name)
-  succession.wait(succession.LEADER_WORK .. name, function(ms)
+  succession.wait({ title = succession.LEADER_WORK .. name }, function(ms)
     core.sleep(ms)
   end)
 end

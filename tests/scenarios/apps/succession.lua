@@ -80,6 +80,14 @@ local function list_reports(node)
   return reports
 end
 
+local function find_state(node, name)
+  for _, singleton in ipairs(t.ok(c:node(node):status()).apps[1].singletons) do
+    if singleton.name == name then
+      return singleton.state
+    end
+  end
+end
+
 local function count_records()
   return #t.ok(c:query("kv", "list", { prefix = PREFIX })).items
 end
@@ -175,6 +183,28 @@ t.it("restarted leader-only work waits for the singleton that a rollback removes
   end, 30000, "the restart")
   t.ge(restarted.started_ms, list_runs("b")[1].ended_ms or math.huge)
 end, LONG)
+
+-- The first node has yet to declare the new version while its own removed work is stopping.
+for _, place in ipairs { "first", "last" } do
+  t.it(
+    ("unchanged work restarts while removed work stops on the %s node [slow]"):format(place),
+    function()
+      local node = place == "first" and first or leader
+      local kept = work("singleton", "kept", { nodes = { "n" .. first }, program = "other" })
+      t.ok(deploy { work("singleton", "old", { nodes = { "n" .. node }, program = "slow" }), kept })
+      t.ok(deploy({ kept }, { wait = false }))
+      poll(function()
+        return find_state(node, "old") == "stopping"
+      end, 30000, "the stop")
+      t.ok(c:propose("kv", "delete", { key = "lock/singleton/kept/holder" }))
+      poll(function()
+        return list_runs("kept")[2]
+      end, 30000, "the restart")
+      t.eq(list_runs("old")[1].ended_ms, nil)
+      t.ok(c:wait_rollout "app")
+    end
+  )
+end
 
 t.it(
   "restarted work does not wait for a singleton that another app has taken over [slow]",
