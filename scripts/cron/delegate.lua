@@ -110,10 +110,11 @@ function delegate.build_function(queue, job)
       return nil, err
     end
     -- If the attempt is stopped or fails before the task has ended, the task is canceled with it.
+    -- That includes an attempt that has lost its lease, whose task would otherwise start again.
     local finished
     mk.task.defer(function()
       if not finished then
-        target:cancel(id)
+        target:cancel(id, { fence = false })
       end
     end)
     if is_duplicate then

@@ -155,6 +155,21 @@ t.describe("the task of a job [slow]", function()
     end, ONCE)
   end
 
+  t.it("does not start again after a loss of the quorum has interrupted its run", function()
+    local c <close> = start_task({ lease_ms = 3000 }, { retries = 1, lease_ms = 3000 })
+    c:isolate(1)
+    c:isolate(2)
+    c:run_until(function()
+      return c:programs("work")[1].ended_ms
+    end, 10000, "the task has stopped")
+    c:heal()
+    cron.settle(c, "old", 1)
+    c:run_for(8000)
+    local task = t.ok(c:query("mk.jobs", "runs", { queue = "tasks" })).runs[1]
+    t.eq({ cron.runs(c, "old")[1].state, task.state }, { "interrupted", "canceled" })
+    t.eq(count_starts(c), 1)
+  end, ONCE)
+
   t.it("ends before the first run under another prefix", function()
     local c <close> = start_task({}, {})
     c:crash(1)
