@@ -215,3 +215,16 @@ for _, fault in ipairs { "lose_request", "lose_reply" } do
     end, LONG)
   end
 end
+
+t.it("a leader that is cut off before it has written a record leaves no lease [slow]", function()
+  local c <close>, id =
+    start("if not mk.kv.get 'done' then mk.task.sleep(2000) " .. DEFER .. " end")
+  t.ok(c:propose("kv", "set", { key = "done", value = true }))
+  c:wait_action { call = "lease_grant" }
+  c:isolate(id)
+  c:run_for(20000)
+  t.eq({ count_records(c), #t.ok(c:query("kv", "leases", {})).ids }, { 0, 1 })
+  c:heal()
+  c:run_for(5000)
+  t.eq(t.ok(c:query("kv", "leases", {})).ids, {})
+end, LONG)

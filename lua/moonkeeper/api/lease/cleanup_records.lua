@@ -44,7 +44,7 @@ local own_leases = {} ---@type table<integer, true>
 
 ---@param id integer
 local function revoke(id)
-  local lease = { id = id, key = PREFIX }
+  local lease = { id = id, key = PREFIX, endless_ttl_ms = FOREVER_MS }
   -- A node that is stopping may exit before it learns that the proposal has failed.
   if core.is_node_stopping() then
     revocation.hand_over(lease)

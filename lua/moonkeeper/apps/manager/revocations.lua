@@ -23,6 +23,7 @@ local CONCURRENCY = 16
 ---@field id integer
 ---@field key string The holder's key, which is attached to the lease, or the prefix of a waiter's ticket.
 ---@field start_key string? A key of singleton/starts.lua, which has to be deleted as well.
+---@field endless_ttl_ms integer? TTL of a lease that never expires, which identifies it even without its key.
 
 local pending = {} ---@type table<integer, revocations.Lease> By ID.
 local loaded = task.event()
@@ -121,10 +122,11 @@ local function revoke(lease)
   end
   -- A lease that exists but has no keys stays pending, because a claim whose proposal has timed out
   -- can still attach the key. The reply for a lease that has ended has neither `count` nor `keys`.
-  if found.count == 0 then
+  local is_endless = lease.endless_ttl_ms ~= nil and found.ttl_ms == lease.endless_ttl_ms
+  if found.count == 0 and not is_endless then
     return
   end
-  if has_key_with_prefix(found.keys or {}, lease.key) then
+  if is_endless or has_key_with_prefix(found.keys or {}, lease.key) then
     local is_revoked =
       core.request("propose", "kv", "lease_revoke", { id = lease.id }, REVOKE_OPTIONS)
     if not is_revoked then
