@@ -279,32 +279,33 @@ static int report_outcome(const struct run *r, const char *program)
     return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
 }
 
-static const char *const connection_vars[] = {
-    "MOONKEEPER_ENDPOINTS=", "MOONKEEPER_KEYS=", "MOONKEEPER_TOKEN=", "MOONKEEPER_TOKEN_FILE=",
-    "MOONKEEPER_DATA_DIR="};
-enum { CONNECTION_VARS_COUNT = sizeof connection_vars / sizeof *connection_vars };
+/* The connection settings for nested moonkeeper commands, and what a node tells a job. */
+static const char *const kept_vars[] = {
+    "MOONKEEPER_ENDPOINTS=", "MOONKEEPER_KEYS=",    "MOONKEEPER_TOKEN=", "MOONKEEPER_TOKEN_FILE=",
+    "MOONKEEPER_DATA_DIR=",  "MOONKEEPER_PROGRAM=", "MOONKEEPER_NODE=",  "MOONKEEPER_TERM=",
+    "MOONKEEPER_INDEX=",     "MOONKEEPER_EVENT="};
+enum { KEPT_VARS_COUNT = sizeof kept_vars / sizeof *kept_vars };
 
-static bool is_connection_var(const char *variable)
+static bool is_kept_var(const char *variable)
 {
-    for (size_t i = 0; i < CONNECTION_VARS_COUNT; i++) {
-        if (strncmp(variable, connection_vars[i], strlen(connection_vars[i])) == 0) {
+    for (size_t i = 0; i < KEPT_VARS_COUNT; i++) {
+        if (strncmp(variable, kept_vars[i], strlen(kept_vars[i])) == 0) {
             return true;
         }
     }
     return false;
 }
 
-enum { ENVIRONMENT_MAX = CONNECTION_VARS_COUNT + SUPERVISE_VARIABLES_MAX };
+enum { ENVIRONMENT_MAX = KEPT_VARS_COUNT + SUPERVISE_VARIABLES_MAX };
 
 /* Lists the variables for the child, followed by NULL. */
 static void list_environment(const struct supervision *hold, const char *out[ENVIRONMENT_MAX + 1])
 {
     unsigned count = 0;
-    /* Pass on the connection settings for nested moonkeeper commands. Services use the proxy
-     * instead. */
+    /* Services use the proxy instead. */
     if (!hold->is_service) {
-        for (size_t i = 0; environ[i] != NULL && count < CONNECTION_VARS_COUNT; i++) {
-            if (is_connection_var(environ[i])) {
+        for (size_t i = 0; environ[i] != NULL && count < KEPT_VARS_COUNT; i++) {
+            if (is_kept_var(environ[i])) {
                 out[count++] = environ[i];
             }
         }

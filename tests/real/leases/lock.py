@@ -20,7 +20,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import STABLE_ELECTION_MS, TIMEOUT, Cluster, free_ports, wait_until  # noqa: E402
-from command import BINARY, environment, failure, main  # noqa: E402
+from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
 
@@ -191,6 +191,11 @@ class WorkerTest(unittest.TestCase):
 
 class LockTest(WorkerTest):
     LOCK = ("lock", "job", "--ttl", f"{TTL_MS}ms")
+
+    def test_command_of_a_job_keeps_the_variables_from_its_node(self):
+        kept = {f"MOONKEEPER_{name}": "1" for name in ("PROGRAM", "NODE", "TERM", "INDEX", "EVENT")}
+        done = moonkeeper("-e", self.all, *self.LOCK, "--", "env", env=kept)
+        self.assertLessEqual({f"{name}=1" for name in kept}, set(done.stdout.splitlines()))
 
     def test_command_receives_token_and_exit_status_is_propagated(self):
         script = "echo $MOONKEEPER_LOCK ${MOONKEEPER_FENCE:-none}; cat; exit 5"
