@@ -23,6 +23,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import current_cluster_version  # noqa: E402
+from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
@@ -43,6 +44,23 @@ mk.kv.subscribe("orders", "orders/", function(changes)
   if not mk.kv.get("open") then return mk.kv.retry("closed") end
   for _, change in ipairs(changes) do assert(mk.kv.set("shipped/" .. change.key, true)) end
 end)""",
+    # Until that key exists, the first task also keeps its concurrency key and holds its kind.
+    # The backup has the lock and the record of the cleanup command, and the log has the list of fences.
+    "accounts.lua": """
+local mk = require "moonkeeper"
+local queue = mk.queue "accounts"
+queue:define("sync", { run = function(_, run)
+  if not mk.kv.get "open" then run:postpone(3000, { hold_kind = true }) end
+  assert(mk.kv.set("synced/" .. run.id, assert(mk.kv.add("syncs", 1))))
+end })
+queue:define("refuse", { retries = 5, run = function(_, run) run:fail "refused" end })
+mk.while_leader("books", function(lead)
+  mk.exec.defer({ "true" }, { timeout_ms = 1000 })
+  assert(mk.lock.with("books", { limit = 2 }, function()
+    assert(mk.kv.set("work_token", lead.token))
+    mk.task.sleep(math.huge)
+  end))
+end)""",
     "cron.lua": """
 return { jobs = { { name = "active", schedule = "0 0 29 2 *", argv = { "true" } },
   { name = "paused", schedule = "0 0 29 2 *", argv = { "true" } } } }""",
@@ -57,6 +75,11 @@ def read(host, *command):
     return json.loads(checked(host.moonkeeper(*command, "-o", "json")))
 
 
+def list_accounts(host, kind):
+    """Returns the tasks of a kind in the queue "accounts", in the order of their submission."""
+    return read(host, "tasks", "list", "--queue", "accounts", "--kind", kind)
+
+
 def started_workers(hosts):
     return {path.stem for path in pathlib.Path(hosts.directory).glob("n*/etc/*.started")}
 
@@ -69,6 +92,9 @@ def add_data(host, number):
         ("cron", "run", "active", "--wait"),
         ("tasks", "submit", "work", "--wait"),
         ("tasks", "submit", "held"),
+        ("kv", "add", "counter", str(number)),
+        ("tasks", "submit", "sync", "--queue", "accounts", "--concurrency-key", "ann"),
+        ("tasks", "submit", "refuse", "--queue", "accounts"),
     ):
         checked(host.moonkeeper(*command))
 
@@ -109,7 +135,8 @@ def fill(hosts):
     create_cluster(hosts)
     for name, text in FILES.items():
         (directory / name).write_text(text)
-    cli("apps", "deploy", "shop", directory / "shop.lua", "--trial", "0")
+    for app in "shop", "accounts":
+        cli("apps", "deploy", app, directory / f"{app}.lua", "--trial", "0")
     for script in "cron", "tasks", "worker":
         cli(
             "apps",
@@ -124,6 +151,7 @@ def fill(hosts):
     wait_until(
         lambda: len(started_workers(hosts)) == 2
         and "orders" in cli("subscriptions", "list")
+        and "work_token" in cli("kv", "list")
         and "paused" in cli("cron", "list")
         and first.moonkeeper("tasks", "pause", "held").returncode == 0,
         TIMEOUT,
@@ -157,6 +185,13 @@ def fill(hosts):
     cli("cron", "pause", "paused")
     cli("workers", "stop", "stopped")
     cli("drain", last.name)
+    wait_until(
+        lambda: [task["state"] for task in list_accounts(first, "refuse")] == ["failed"] * 2
+        and list_accounts(first, "sync")[0].get("outcome") == "postponed",
+        TIMEOUT,
+        "the tasks to fail and to be postponed",
+    )
+    (directory / "work_token").write_text(cli("kv", "get", "work_token", "-o", "simple"))
     checked(last.moonkeeper("backup", str(directory / "cluster.backup")))
 
 
@@ -180,7 +215,7 @@ def record(archive):
         pathlib.Path(hosts.directory, "hashes").write_text(
             json.dumps([replay(BINARY, host) for host in hosts.nodes])
         )
-        pack(hosts, archive, "n1", "n2", "n3", "token", "hashes", "cluster.backup")
+        pack(hosts, archive, "n1", "n2", "n3", "token", "work_token", "hashes", "cluster.backup")
 
 
 def record_refused(archive):
@@ -346,6 +381,8 @@ class Release06(Release05):
         self.assert_nothing_is_lost(self.hosts.nodes[0])
 
 
+# CI omits the releases that have the cluster version of their predecessor.
+@suite("long")
 class Release07(Release06):
     archive = "0.7.0.tar.xz"
 
@@ -354,16 +391,39 @@ class Release08(Release06):
     archive = "0.8.0.tar.xz"
 
 
+@suite("long")
 class Release09(Release06):
     archive = "0.9.0.tar.xz"
 
 
+@suite("long")
 class Release010(Release06):
     archive = "0.10.0.tar.xz"
 
 
 class Release011(Release06):
     archive = "0.11.0.tar.xz"
+
+
+class Release012(Release06):
+    archive = "0.12.0.tar.xz"
+
+    def assert_nothing_is_lost(self, host):
+        def get(key):
+            return int(checked(host.moonkeeper("kv", "get", key, "-o", "simple")))
+
+        super().assert_nothing_is_lost(host)
+        self.assertEqual(get("counter"), 3)
+        self.wait_for(
+            host,
+            "tasks list --queue accounts",
+            lambda tasks: sorted((task["kind"], task["state"]) for task in tasks),
+            [("refuse", "failed")] * 2 + [("sync", "done")] * 2,
+        )
+        order = [get(f"synced/{task['id']}") for task in list_accounts(host, "sync")]
+        self.assertEqual(order, [1, 2])
+        token = int((self.directory / "work_token").read_text())
+        wait_until(lambda: get("work_token") > token, TIMEOUT, "a higher token")
 
 
 class Release04(Release05):
