@@ -387,6 +387,7 @@ class States(TroubledCluster, unittest.TestCase):
         self.check(silent, [row for row in list_reads() if row.kind != "members"], [self.admin])
         self.check(silent, list_changes("change", CHANGES), [self.admin])
 
+    @suite("long")
     def test_lone_node_after_a_restart(self):
         self.start(election_ms=SHORT_ELECTION_MS)
         former = self.add_user("fred --backup")
@@ -449,6 +450,7 @@ class States(TroubledCluster, unittest.TestCase):
         self.outputs.append(("status", json.loads(self.run_command("status").stdout)))
         self.assertEqual(list_missing_fields({"status", "services list"}, self.outputs), [])
 
+    @suite("long")
     def test_full_disk(self):
         self.start(has_small_disk=True)
         on_n2 = {"MOONKEEPER_DATA_DIR": self.n2.data}
@@ -493,7 +495,10 @@ class States(TroubledCluster, unittest.TestCase):
             self.succeed(command)
         self.check(HEALTHY, list_reads(), [self.socket])
 
-        # Many jobs are replicated in several steps, which end after the app has started.
+    @suite("long")
+    def test_directly_after_a_rollback_to_many_jobs(self):
+        """They are replicated in several steps, which end after the app has started."""
+        self.start()
         jobs = [f'{{ name = "j{i}", schedule = "@yearly", {SLEEP} }}' for i in range(1000)]
         for version in jobs, jobs[:1]:
             settings = f'return {{ prefix = "many", jobs = {{ {", ".join(version)} }} }}'

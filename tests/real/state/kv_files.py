@@ -22,7 +22,7 @@ from cluster import TIMEOUT, Cluster  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, pack  # noqa: E402
 from releases import NEWEST, released_binary  # noqa: E402
-from scheduling import cpu_bound, needs_release  # noqa: E402
+from scheduling import cpu_bound, needs_release, suite  # noqa: E402
 
 SEED = int(os.environ.get("MK_SEED", random.randrange(1 << 32)))
 ERROR, USAGE, CONFLICT = 1, 2, 6
@@ -394,6 +394,7 @@ class Files(KvTest):
         done = self.load({"app/large": "x" * (1 << 20)}, "app/ --dry-run", ERROR)
         self.assertIn("limits.proposal_bytes allows 1048576", done.stderr)
 
+    @suite("long")
     @cpu_bound
     def test_100000_keys_make_the_round_trip(self):
         self.start()
@@ -485,6 +486,7 @@ class ReleasedNodes(KvTest):
     def setUp(self):
         self.start(released_binary(NEWEST))
 
+    @suite("long")
     @cpu_bound
     def test_round_trip(self):
         self.check_round_trip()

@@ -20,7 +20,7 @@ from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_binary  # noqa: E402
-from scheduling import needs_release, slow  # noqa: E402
+from scheduling import needs_release, slow, suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 45
@@ -475,6 +475,7 @@ class OneNewNode(MixedClusterTests, unittest.TestCase):
     UPGRADED = ("n1",)
 
 
+@suite("long")
 @slow
 @needs_release
 class OneOldNode(MixedClusterTests, unittest.TestCase):
