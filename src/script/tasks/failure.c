@@ -77,19 +77,25 @@ static bool push_unexamined(lua_State *L, int index)
     if (luaL_getmetafield(L, index, FIELD) != LUA_TNIL) {
         return true;
     }
-    for (lua_pushnil(L); lua_next(L, index) != 0; lua_pop(L, 1)) {
-        if (luaL_getmetafield(L, -1, FIELD) != LUA_TNIL) {
-            lua_replace(L, -3);
-            lua_pop(L, 1);
-            return true;
+    /* The order of a traversal differs between processes, so the least message wins. */
+    const int least = lua_gettop(L) + 1;
+    lua_pushnil(L);
+    for (lua_pushnil(L); lua_next(L, index) != 0; lua_settop(L, least + 1)) {
+        if (luaL_getmetafield(L, -1, FIELD) == LUA_TSTRING &&
+            (lua_isnil(L, least) || lua_compare(L, -1, least, LUA_OPLT))) {
+            lua_replace(L, least);
         }
     }
-    return false;
+    if (lua_isnil(L, least)) {
+        lua_pop(L, 1);
+        return false;
+    }
+    return true;
 }
 
 bool failure_convert_unexamined(lua_State *L, int first)
 {
-    luaL_checkstack(L, 4, "results");
+    luaL_checkstack(L, 5, "results");
     /* pcall puts the result second. */
     const bool is_second = lua_isboolean(L, first) && lua_toboolean(L, first);
     const int index = is_second ? first + 1 : first;
