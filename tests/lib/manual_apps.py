@@ -1,4 +1,4 @@
-"""Deploys the apps in the manual of the newest release, unchanged, on hosts of systemd_hosts.py.
+"""Deploys the apps in the manual of the baseline release, unchanged, on hosts of systemd_hosts.py.
 
 This module provides the programs and servers that the apps call, and checks what the apps have done."""
 import collections
@@ -10,7 +10,7 @@ import re
 import threading
 
 from recorded_work import DIRECTORY
-from releases import NEWEST, extract_release, read_examples
+from releases import BASELINE, extract_release, read_examples
 
 # The examples by page. The caller deploys the other bundled scripts, with programs that record their execution.
 PAGES = {
@@ -102,7 +102,7 @@ class ManualApps:
         # The idempotency key of each request, by path and order number.
         self.deliveries = server.deliveries = collections.defaultdict(list)
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        source = extract_release(NEWEST, pathlib.Path(self.hosts.directory, "manual"), *PAGES)
+        source = extract_release(BASELINE, pathlib.Path(self.hosts.directory, "manual"), *PAGES)
         examples = {
             name: read_examples(source / page)[name + ".lua"]
             for page, names in PAGES.items()

@@ -19,6 +19,8 @@ BUILD = pathlib.Path(BINARY).parent
 NEXT_BINARY = str(BUILD / "moonkeeper_next")
 COMMITS = dict(re.findall(r"(?m)^([\d.]+) (\w+)$", (SOURCE / "tests/releases.txt").read_text()))
 NEWEST = list(COMMITS)[-1]
+# Every later release runs the examples of this release, and the scripts in its manual.
+BASELINE = "0.11.0"
 
 
 def current_cluster_version():

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follows conf/guide/maintenance.md on three busy hosts. They start with the package of the newest release in
-tests/releases.txt ("old") and the apps of its manual, and make a rolling upgrade to this build ("new"). Finally, they
-restore a backup that the release has written."""
+tests/releases.txt ("old") and the apps of manual_apps.py, and make a rolling upgrade to this build ("new"). Finally,
+they restore a backup that the release has written."""
 import contextlib
 import os
 import re

@@ -102,8 +102,10 @@ KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 class MixedCluster:
     """Three nodes that start with a release."""
 
+    RELEASE = NEWEST
+
     def setUp(self):
-        self.released = released_binary(NEWEST)
+        self.released = released_binary(self.RELEASE)
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts, SETTINGS)
@@ -486,6 +488,8 @@ class OneOldNode(MixedClusterTests, unittest.TestCase):
 @needs_release
 class KvRules(MixedCluster, unittest.TestCase):
     """Each node applies a user's limits and permissions itself, so the releases must agree on them."""
+
+    RELEASE = "0.11.0"  # the last one without counters and concurrency keys
 
     def propose(self, host, command, args):
         """Returns the error of a user's command, or None."""

@@ -11,21 +11,30 @@ from xml.etree import ElementTree
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "lib"))
 from command import BINARY, environment, main  # noqa: E402
-from releases import NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
+from releases import BASELINE, NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
-
-# Every later release runs the examples of this release, and the scripts in its manual.
-BASELINE = "0.11.0"
 
 # The intended differences from each release. Each maps the name of a scenario or a script that must
 # now fail to a phrase from the release note that explains why.
 DIFFERENCES = {BASELINE: {}}
 
-# The scenario files in tests/scenarios/recipes/, with the pages in lua/ whose examples they test.
+# The scenario files in tests/scenarios/recipes/ of each release, with the pages and directories in lua/
+# whose examples they test.
 RECIPES = {
-    "explore.lua": ["guide/recipes.md", "reference/events.md", "reference/kv.md"],
-    "choices.lua": ["guide/one-node.md", "guide/reacting.md"],
-    "role.lua": ["guide/reacting.md"],
+    BASELINE: {
+        "explore.lua": ["guide/recipes.md", "reference/events.md", "reference/kv.md"],
+        "choices.lua": ["guide/one-node.md", "guide/reacting.md"],
+        "role.lua": ["guide/reacting.md"],
+    },
+    "0.12.0": {
+        "explore.lua": ["examples/discovery", "reference/events.md", "reference/kv.md"],
+        "choices.lua": [
+            "guide/at-a-glance.md",
+            "../tests/scenarios/recipes/settings",
+            *(f"examples/{name}" for name in ("audit", "mirror", "role_file", "sweep")),
+        ],
+        "role.lua": ["guide/at-a-glance.md"],
+    },
 }
 MANUAL = "README.md", "conf/**/*.md", "lua/**/*.md", "scripts/*.md"
 # These blocks of the manual cannot be checked.
@@ -93,23 +102,26 @@ class Examples(unittest.TestCase):
         self.assertEqual(result.returncode, 1 if failures else 0, result.stderr)
         return failures
 
-    def prepare_recipes(self, source, file):
+    def prepare_recipes(self, source, file, places):
         """Copies a scenario file and its examples to a new directory, and returns the copy's path."""
         scenarios, directory = source / "tests/scenarios", self.directory / pathlib.Path(file).stem
         shutil.copytree(scenarios / "lib", directory / "lib")
-        for page in RECIPES[file]:
-            examples = read_examples(source / "lua" / page)
+        for path in (source / "lua" / place for place in places):
+            if path.is_dir():
+                examples = {script.name: script.read_text() for script in path.glob("*.lua")}
+            else:
+                examples = read_examples(path)
             if audit := examples.get("audit.lua"):  # The page describes this variant in prose.
                 variant = audit.replace("{ name =", "{ from_index = 1, name =")
                 examples["audit_from_index.lua"] = variant
             write_files(directory, examples)
         return shutil.copy(scenarios / "recipes" / file, directory / "test.lua")
 
-    def check_examples(self, source):
+    def check_examples(self, release, source):
         """Runs the scenarios of lua/examples/ and of the recipes, and returns their failures."""
         paths = sorted(source.glob("lua/examples/*/*_test.lua"))
         self.assertTrue(paths)
-        paths += [self.prepare_recipes(source, file) for file in RECIPES]
+        paths += [self.prepare_recipes(source, *recipe) for recipe in RECIPES[release].items()]
         failures = {}
         for path in paths:
             failures |= self.run_scenarios(path)
@@ -164,7 +176,7 @@ class Examples(unittest.TestCase):
             with self.subTest(release), tempfile.TemporaryDirectory() as directory:
                 self.directory = pathlib.Path(directory)
                 source = self.extract(release)
-                failures = self.check_examples(source)
+                failures = self.check_examples(release, source)
                 if release == BASELINE:
                     failures |= self.check_manual(source)
                 self.assert_intended(release, failures)
