@@ -158,6 +158,9 @@ void raft_describe_message(const struct raft_message *m, struct buffer *out)
         add_pos(out, "last", m->install_snapshot_reply.last);
         add_u64(out, "offset", m->install_snapshot_reply.offset_bytes);
         add_flag(out, "installed", m->install_snapshot_reply.installed);
+        if (m->install_snapshot_reply.sent_us != 0) {
+            add_u64(out, "sent", m->install_snapshot_reply.sent_us);
+        }
         break;
     case RAFT_MESSAGE_COUNT:
         break;
