@@ -351,7 +351,7 @@ t.describe("while the holder of removed work is cut off [slow]", function()
 
   t.it("broken work is still rejected, and the removed work runs again", function()
     c:allow_errors "broken work"
-    begin(work("leader", "new", { fails_after_ms = 1500 }))
+    begin(work("leader", "new", { fails_after_ms = 2700 }))
     t.match(select(2, c:wait_rollout "app").message, "broken work")
     c:heal()
     wait_running "old"

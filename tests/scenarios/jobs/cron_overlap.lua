@@ -205,9 +205,16 @@ t.describe("the task of a job [slow]", function()
     c:run_until(function()
       return c:node(2):eval [[return mk.kv.get("cron/delegated/job", { read = "local" })]]
     end, 5000, "the run is about to submit its task")
+    local run =
+      t.ok(c:node(2):query("mk.jobs", "runs", { queue = "cron" }, { read = "local" })).runs[1]
     c:delay(1, 2, 4500, 4500)
     c:run_for(8000)
     t.eq({ cron.runs(c, "job")[1].state, #c:programs "work" }, { "interrupted", 0 })
+    -- The attempt is a fence only from cluster version 8, so the submission also names its run.
+    local submit = [[local parent = { queue = "cron", id = %q, token = %d }
+      return mk.unstable.queue.on_behalf_of(mk.queue "tasks", parent):submit "work"]]
+    local _, err = c:node(2):eval(submit:format(run.id, run.token))
+    t.eq(err and err.code, "conflict")
   end, ONCE)
 
   t.it("continues with the run of a removed job while another job starts", function()
