@@ -89,11 +89,10 @@ pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET libevent_openssl openssl>=3.0
 # Only the headers are needed at build time: libcurl is loaded on first use.
 pkg_check_modules(CURL REQUIRED libcurl>=7.76)
 pkg_check_modules(XXHASH REQUIRED IMPORTED_TARGET libxxhash)
-# msgpack-c 6 renamed its package and reports an invalid include path, so search for the files
+# msgpack-c 6 renamed its package and reports an invalid include path, so search for the headers
 # directly. The server uses only inline functions; the tests also link the library.
 pkg_search_module(MSGPACK REQUIRED msgpack-c msgpack)
 find_path(MSGPACK_HEADERS msgpack/pack.h HINTS ${MSGPACK_INCLUDE_DIRS} REQUIRED)
-find_library(MSGPACK_LIBRARY NAMES ${MSGPACK_LIBRARIES} HINTS ${MSGPACK_LIBRARY_DIRS} REQUIRED)
 pkg_check_modules(NGHTTP2 REQUIRED IMPORTED_TARGET libnghttp2>=1.43)
 pkg_check_modules(PROTOBUF REQUIRED IMPORTED_TARGET libprotobuf-c>=1.3)
 pkg_check_modules(MD REQUIRED IMPORTED_TARGET libmd)
