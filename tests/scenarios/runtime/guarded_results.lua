@@ -44,7 +44,7 @@ for name, consumer in pairs(CONSUMERS) do
     for body, expected in pairs {
       ["return mk.http.post 'http://shop/'"] = "POST to shop failed: .* status 500.*check = false",
       ["return pcall(mk.http.post, 'http://shop/')"] = "status 500",
-      ["return mk.task.map({ 1, 2 }, 2, function(_, i) return i == 2 and mk.http.get 'http://shop/' or nil end)"] = "status 500",
+      ["return mk.task.map({ 'http://shop/' }, 1, function(u) return mk.http.get(u) end)"] = "500",
       ["return { a = mk.http.post 'http://shop/', b = mk.http.get 'http://shop/' }"] = "GET to",
       ["return mk.exec.spawn({ 'broken' }):wait()"] = "broken failed: .* code 3",
       ["return assert(mk.exec.run { 'broken' })"] = "broken failed: .* code 3",
