@@ -123,6 +123,7 @@ t.describe("a cleanup command", function()
   apps.it("precedes a transfer", SCRIPT, function(app)
     local c <close> = start(app, 3)
     t.ok(c:transfer())
+    t.eq(c:programs "undo"[1].code, 0, "the cleanup has ended before the transfer")
     check_next_run_follows(c)
   end)
 
