@@ -111,7 +111,10 @@ enum err promise_file_open(struct node *n, struct promise_history history, struc
         return ERR_OK;
     }
     /* The store has synced the directory, so a file that an earlier process renamed is durable. */
-    const enum err e = promise_file_read(n->ports.fs, &f->recorded_us);
+    enum err e = promise_file_read(n->ports.fs, &f->recorded_us);
+    if (e == ERR_IO) { /* Only an error that persists is worth the longest wait. */
+        e = promise_file_read(n->ports.fs, &f->recorded_us);
+    }
     if (err_is_transient(e)) {
         return err_format(errmsg, e, "cannot read %s/%s: %s",
                           n->ports.fs->v->path(n->ports.fs->ctx), file_name, err_message(e));

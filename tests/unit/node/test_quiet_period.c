@@ -327,6 +327,25 @@ static void damaged_record_means_the_longest_wait(void **ctx)
     }
 }
 
+static void single_read_error_does_not_cause_the_longest_wait(void **ctx)
+{
+    (void)ctx;
+    bool has_failed = true;
+    for (uint64_t nth = 1; has_failed; nth++) {
+        struct cluster *c = start(SHORT_US);
+        struct sim_fs *disk = get_disk(c, 0);
+        cluster_isolate(c, 0);
+        sim_fs_fail(disk, SIM_FS_READ, nth, ERR_IO);
+        restart(c, 0, SHORT_US);
+        assert_true(cluster_run(c, SECOND));
+        has_failed = sim_fs_fault_stats(disk).failed > 0;
+        if (sim_process_node(cluster_host(c, 0)) != NULL) { /* It may refuse to start. */
+            assert_string_equal(find_cause(c, 0, "vote_delayed"), "");
+        }
+        rig_end(c);
+    }
+}
+
 static void longest_wait_ends_and_the_record_is_repaired(void **ctx)
 {
     (void)ctx;
@@ -492,6 +511,7 @@ int main(void)
         cmocka_unit_test(wait_for_a_lost_leader_with_a_longer_timeout_is_explained),
         cmocka_unit_test(timeout_under_which_no_node_has_led_causes_no_wait),
         cmocka_unit_test(damaged_record_means_the_longest_wait),
+        cmocka_unit_test(single_read_error_does_not_cause_the_longest_wait),
         cmocka_unit_test(longest_wait_ends_and_the_record_is_repaired),
         cmocka_unit_test(contact_with_a_leader_ends_the_wait_for_good),
         cmocka_unit_test(scrub_repairs_the_record),
