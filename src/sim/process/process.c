@@ -106,6 +106,7 @@ void sim_process_start(struct sim_process *p)
     memcpy(p->key, &id, sizeof id); /* any unique value works as a key */
     const struct node_options options = make_node_options(p);
     const bool is_crash_planned = p->recovery_operations > 0;
+    const uint64_t crash_point = sim_fs_operations(p->fs) + p->recovery_operations;
     if (is_crash_planned) {
         sim_fs_stop_after(p->fs, p->recovery_operations);
     }
@@ -126,11 +127,16 @@ void sim_process_start(struct sim_process *p)
     if (p->scripts != NULL) {
         node_set_script_host(n, sim_scripts_host(p->scripts));
     }
-    if (is_crash_planned) { /* Recovery has finished before the crash point. */
+    /* The recovery tolerates some errors, so it can succeed although the disk has stopped. */
+    const bool has_lost_power = is_crash_planned && sim_fs_operations(p->fs) >= crash_point;
+    if (is_crash_planned) {
         p->recovery_operations = 0;
         sim_fs_heal(p->fs);
     }
     start_node(p, n);
+    if (has_lost_power) {
+        sim_process_terminate(p, SIM_END_HOST);
+    }
 }
 
 /* ---- programs -------------------------------------------------------------------------------- */

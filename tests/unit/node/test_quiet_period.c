@@ -5,6 +5,7 @@
 #include <stdlib.h>
 
 #include "base/rng.h"
+#include "sim/fs/disk.h"
 #include "sim/fs/fs.h"
 #include "store/small_file.h"
 #include "wire/problem.h"
@@ -346,6 +347,43 @@ static void single_read_error_does_not_cause_the_longest_wait(void **ctx)
     }
 }
 
+static void record_spare(void *path, const char *name)
+{
+    if (strstr(name, ".spare") != NULL) {
+        snprintf(path, SIM_DISK_NAME_BYTES, "wal/%s", name);
+    }
+}
+
+static void delete_spares(struct cluster *c, uint32_t host)
+{
+    const struct fs_port *fs = sim_fs_port(get_disk(c, host));
+    char path[SIM_DISK_NAME_BYTES] = "";
+    do {
+        fs->v->list(fs->ctx, "wal", record_spare, path);
+    } while (path[0] != 0 && fs->v->remove(fs->ctx, path) == ERR_OK);
+}
+
+/* Without spares, the last write of the recovery directly precedes the read of the record. */
+static void power_loss_during_recovery_does_not_cause_the_longest_wait(void **ctx)
+{
+    (void)ctx;
+    bool has_started = false;
+    for (uint64_t operations = 1; !has_started; operations++) {
+        struct cluster *c = start(SHORT_US);
+        cluster_isolate(c, 0);
+        sim_process_terminate(cluster_host(c, 0), SIM_END_GUARDIAN);
+        delete_spares(c, 0);
+        sim_process_crash_in_recovery(cluster_host(c, 0), operations);
+        cluster_boot_all(c);
+        assert_true(cluster_run(c, SECOND));
+        has_started = sim_process_node(cluster_host(c, 0)) != NULL;
+        cluster_boot_all(c);
+        assert_true(cluster_run(c, SECOND));
+        assert_string_equal(find_cause(c, 0, "vote_delayed"), "");
+        rig_end(c);
+    }
+}
+
 static void longest_wait_ends_and_the_record_is_repaired(void **ctx)
 {
     (void)ctx;
@@ -512,6 +550,7 @@ int main(void)
         cmocka_unit_test(timeout_under_which_no_node_has_led_causes_no_wait),
         cmocka_unit_test(damaged_record_means_the_longest_wait),
         cmocka_unit_test(single_read_error_does_not_cause_the_longest_wait),
+        cmocka_unit_test(power_loss_during_recovery_does_not_cause_the_longest_wait),
         cmocka_unit_test(longest_wait_ends_and_the_record_is_repaired),
         cmocka_unit_test(contact_with_a_leader_ends_the_wait_for_good),
         cmocka_unit_test(scrub_repairs_the_record),
