@@ -100,6 +100,15 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
     enqueue(change.event)
   end
 
+  -- A predecessor's request to record its loss may still be on its way, and must not take effect
+  -- after the recovery. It has none once the loss is in the outbox.
+  local function enqueue_noted_loss()
+    local noted = mk.task.with_timeout(NOTE_MS, read_note, note)
+    if noted then
+      enqueue(noted)
+    end
+  end
+
   local function report_recovery(change)
     local function end_loss()
       if loss == change.loss then -- Otherwise, the note belongs to a later loss.
@@ -107,6 +116,9 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
       end
     end
     if wants_recovery then
+      if not (change.loss and change.loss.is_reported) then
+        enqueue_noted_loss()
+      end
       enqueue(change.event, end_loss)
     else
       end_loss()

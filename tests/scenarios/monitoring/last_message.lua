@@ -93,6 +93,21 @@ t.describe("the messages about a quorum [slow]", function()
     end
   end, LONG)
 
+  -- A request of the previous process could otherwise record the loss after the recovery.
+  t.it("include a loss that a reboot has interrupted, before its recovery", function()
+    local c <close>, id, receiver = start { events = QUORUM }
+    function receiver.is_down(node)
+      return c:is_isolated(node.id)
+    end
+    c:isolate(id)
+    c:run_for(10000)
+    c:crash(id, { host = true })
+    c:connect(id)
+    c:restart(id)
+    c:run_for(5000)
+    t.eq(quorum_messages(receiver, id), "lost regained")
+  end, LONG)
+
   t.it("end with the removal of a host that does not return", function()
     local c <close>, id, receiver = start { events = { "member_removed", table.unpack(QUORUM) } }
     c:isolate(id)
