@@ -95,14 +95,14 @@ function outages.rise_ms(self)
 end
 
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is
---- up.
+--- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure.
 function outages.get_progress(self)
   local held = self.current
   if not held then
     return nil
   end
   if phase.get(held) ~= "running" or held.error then
-    return {}
+    return { was_stable = held.token == self.stable_token }
   end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
@@ -489,6 +489,10 @@ local function review(self, outage, find_obstacle)
   end
   if progress and progress.is_stable then
     end_outage(self, node, token)
+  elseif progress and progress.was_stable and token ~= self.stable_token then
+    -- The work has recovered between two polls, so this is a new outage.
+    end_outage(self, node, token)
+    self.outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }
   elseif self.is_idle then
     self.outage = nil
   elseif self.wait_reason then
