@@ -23,6 +23,7 @@ function lone_start.check(oracle, members, first)
   c:http_server(url, { status = 200 })
   t.ok(c:deploy(lone_start.APP, "bundled:notify", { config = { url = url }, trial_ms = 0 }))
   c:run_for(RECORDED_MS)
+  local backlog = count_losses(c, url) -- An earlier deployment may have left events undelivered.
 
   for _, node in ipairs(members) do
     c:crash(node.id, { host = true })
@@ -30,10 +31,10 @@ function lone_start.check(oracle, members, first)
   local programs = #oracle:list_programs()
   c:restart(first.id)
   c:run_for(QUIET_MS)
-  t.eq(count_losses(c, url), 0)
+  t.eq(count_losses(c, url), backlog)
   if math.random(2) == 1 then
     c:run_for(ALARM_MS - QUIET_MS + math.random(15000))
-    t.eq(count_losses(c, url), 1)
+    t.eq(count_losses(c, url), backlog + 1)
   end
   t.eq(#oracle:list_programs(), programs)
 
