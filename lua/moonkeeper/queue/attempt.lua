@@ -435,8 +435,8 @@ end
 --- no effect.
 function Attempt:conclude()
   -- The result lets the next attempt start, so it must follow the cleanup commands.
-  if self.cleaned then
-    self.cleaned:wait()
+  if self.share then
+    self.share:wait_for_cleanup()
   end
   if self.result then
     return

@@ -5,7 +5,6 @@
 -- it is stopped itself.
 local by_task = require "moonkeeper.api.lease.by_task"
 local core = require "moonkeeper.core"
-local holder = require "moonkeeper.api.lease.holder"
 local shared = require "moonkeeper.api.lease.shared"
 local task = require "moonkeeper.api.task"
 
@@ -13,7 +12,6 @@ local task = require "moonkeeper.api.task"
 ---@class own_lease.Fields
 ---@field share shared.Run? Set if the attempt is exclusive.
 ---@field lease lease.Lease? The attempt's own lease.
----@field cleaned mk.TaskEvent? Set when its commands have succeeded or have run out of time.
 ---@field lease_request { done: mk.TaskEvent, err: mk.Error? }? The grant that is in progress.
 
 local own_lease = {}
@@ -29,12 +27,7 @@ local function stand_in(attempt, lease)
       core.wait_task(work)
     end
   end)
-  local cleaned = task.event()
-  holder.set_before_release(lease, function()
-    cleaned:set()
-  end)
   attempt.lease = lease
-  attempt.cleaned = cleaned
   attempt.share:set_lease(lease)
   attempt.lease_request.done:set()
   core.wait_task(work)

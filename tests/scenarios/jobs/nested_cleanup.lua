@@ -27,11 +27,18 @@ local SHAPES = {
   { "nested locks", "locked('a', function() locked('b', function() defer() work() end) end)" },
 }
 
-local function start_task(body)
+local function start_task(body, options)
   local c = source_app.start(APP:format(body), PROGRAMS, 3)
-  t.ok(c:wait_leader():eval "return (mk.queue('q'):submit 'job')")
+  t.ok(c:wait_leader():eval("return (mk.queue('q'):submit('job', nil, ...))", options))
   c:run_for(3000)
   return c, t.ok(c:programs("work")[1], "the program has not started")
+end
+
+local function check_order(c)
+  local work, clean = c:programs "work", c:programs("clean")[1]
+  t.ge(#work, 2)
+  t.le(work[1].ended_ms, clean.started_ms)
+  t.le(clean.ended_ms, work[2].started_ms)
 end
 
 for _, shape in ipairs(SHAPES) do
@@ -51,12 +58,30 @@ for _, shape in ipairs(SHAPES) do
         local c <close>, first = start_task(body)
         c[fault](c, first.node)
         c:run_for(80000)
-        local work, clean = c:programs "work", c:programs("clean")[1]
-        t.eq(#work, 2)
-        t.le(work[1].ended_ms, clean.started_ms)
-        t.le(clean.ended_ms, work[2].started_ms)
+        t.eq(#c:programs "work", 2)
+        check_order(c)
       end, LONG)
     end
+
+    t.it("runs between the attempts after a timeout", function()
+      local c <close> = start_task(body, { run_timeout_ms = 4000 })
+      c:run_for(30000)
+      check_order(c)
+    end, LONG)
+
+    t.it("runs between the attempts after the function has canceled it", function()
+      local c <close> =
+        start_task(("return mk.task.with_timeout(4000, function() %s end)"):format(body))
+      c:run_for(30000)
+      check_order(c)
+    end, LONG)
+
+    t.it("runs between the attempts after a restart of the app", function()
+      local c <close>, first = start_task(body)
+      c:reload(first.node, { force = true })
+      c:run_for(80000)
+      check_order(c)
+    end, LONG)
   end)
 end
 

@@ -306,6 +306,10 @@ function cleanup.add(lease, command)
   command.finished = task.event()
   core.start_daemon(supervise, lease, command)
   table.insert(lease.cleanups, command)
+  local run = lease.cleaned and shared.find()
+  if run then
+    run:add_cleanup(lease.cleaned)
+  end
 end
 
 function cleanup.wait_until_armed(command)

@@ -13,6 +13,7 @@ local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.api.lease.fence"
 local holds = require "moonkeeper.api.lease.holds"
+local task = require "moonkeeper.api.task"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
 local NOT_URGENT <const> = false
@@ -30,6 +31,7 @@ local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descend
 ---@field is_work_finished boolean?
 ---@field has_returned_in_time boolean? True if the function has returned before any stop.
 ---@field has_ended_by_itself boolean? True once the work has ended, unless a stop has interrupted it.
+---@field cleaned mk.TaskEvent? Set once the cleanup commands have succeeded or have run out of time.
 ---@field before_release fun()?
 ---@field released mk.Event Set once the releaser has revoked the lease or let it expire.
 
@@ -168,6 +170,7 @@ local function release(lease)
   lease:finish()
   local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
   local is_clean = cleanup.run_all(lease) and wait_for_survivors(lease)
+  lease.cleaned:set()
   if lease.before_release then
     lease.before_release()
   end
@@ -210,6 +213,7 @@ local function start(lease, fn, ...)
   by_task[lease.work] = lease
   fence.enter_lease(lease.work, lease)
   lease.owner = lease.work
+  lease.cleaned = task.event()
   lease.scope = lease.scope or core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
   core.set_urgent(lease.work, NOT_URGENT)
