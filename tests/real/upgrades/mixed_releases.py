@@ -484,8 +484,8 @@ class OneOldNode(MixedClusterTests, unittest.TestCase):
     UPGRADED = ("n2", "n3")
 
 
+@suite("long")
 @slow
-@needs_release
 class KvRules(MixedCluster, unittest.TestCase):
     """Each node applies a user's limits and permissions itself, so the releases must agree on them."""
 
