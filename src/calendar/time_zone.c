@@ -122,6 +122,9 @@ static bool read_type(const struct block *b, uint32_t type, int32_t *out)
     return *out >= -OFFSET_MAX_S && *out <= OFFSET_MAX_S;
 }
 
+/* The year 36812. The arithmetic of a rule would overflow after a transition near INT64_MAX. */
+static constexpr int64_t TRANSITION_MAX_S = INT64_C(1) << 40;
+
 static bool read_transitions(const struct block *b, struct time_zone *out)
 {
     const uint8_t *type_indexes = b->data + (size_t)b->counts.changes * b->time_bytes;
@@ -133,7 +136,8 @@ static bool read_transitions(const struct block *b, struct time_zone *out)
         struct time_zone_transition *change = &out->transitions[i];
         change->at_s = read_time(b->data + i * b->time_bytes, b->time_bytes);
         const bool is_ascending = i == 0 || change->at_s > out->transitions[i - 1].at_s;
-        if (!is_ascending || !read_type(b, type_indexes[i], &change->offset_s)) {
+        if (!is_ascending || change->at_s > TRANSITION_MAX_S ||
+            !read_type(b, type_indexes[i], &change->offset_s)) {
             return false;
         }
     }
