@@ -16,6 +16,8 @@ from cluster import Cluster, Node, wait_until
 
 INSIDE = "MK_HOSTS_INSIDE"
 CLIENT, PEER, HTTP = 7117, 7118, 7119
+# Each host has its own, because a node with recorded data would find the markers of an earlier test.
+CLEANUP_MARKERS = "/dev/shm/moonkeeper-cleanups-0"
 SECRET = "the shared secret of the initial members"
 
 
@@ -77,11 +79,13 @@ class Host(Node):
                 "sh",
                 "-ec",
                 'mount --bind "$1" /etc/moonkeeper; mount --bind "$2" /var/lib/moonkeeper; hostname "$3"; ip link set lo up; '
+                'mkdir -p -m 700 "$4"; mount -t tmpfs -o mode=700 tmpfs "$4"; '
                 "echo; exec sleep infinity",
                 "sh",
                 self.etc,
                 self.data,
                 f"host{i}",
+                CLEANUP_MARKERS,
             ],
             stdout=subprocess.PIPE,
         )
