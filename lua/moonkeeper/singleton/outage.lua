@@ -94,15 +94,31 @@ function outages.rise_ms(self)
   return self.check and self.rise * self.interval_ms or 0
 end
 
+-- Returns why the work on this node ended unexpectedly, or nil.
+local function find_fault(self, held)
+  if held.error and held.error.is_from_fail then
+    return ("it has failed on %s: %s"):format(me, held.error.text)
+  end
+  if not self.healthy then
+    return ("%s has become unhealthy: %s"):format(me, self.check_failure)
+  end
+  local stop_error = held.lease.stop_error
+  if stop_error and stop_error.code == "fenced" then
+    return me .. " has lost its lease"
+  end
+end
+
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is
---- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure.
+--- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure, and `was_up`
+--- whether it was up when a planned stop began.
 function outages.get_progress(self)
   local held = self.current
   if not held then
     return nil
   end
   if phase.get(held) ~= "running" or held.error then
-    return { was_stable = held.token == self.stable_token }
+    local was_up = held.working_since_ms ~= nil and not held.error and not find_fault(self, held)
+    return { was_stable = held.token == self.stable_token, was_up = was_up }
   end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
@@ -131,20 +147,6 @@ local function fetch_progress(self, node)
     return answer.progress
   end
   return { is_stable = answer.state == "running" or answer.state == "absent" }
-end
-
--- Returns why the work on this node ended unexpectedly, or nil.
-local function find_fault(self, held)
-  if held.error and held.error.is_from_fail then
-    return ("it has failed on %s: %s"):format(me, held.error.text)
-  end
-  if not self.healthy then
-    return ("%s has become unhealthy: %s"):format(me, self.check_failure)
-  end
-  local stop_error = held.lease.stop_error
-  if stop_error and stop_error.code == "fenced" then
-    return me .. " has lost its lease"
-  end
 end
 
 --- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on
@@ -470,6 +472,12 @@ local function review_ongoing(self, outage, node, progress, find_obstacle)
   return problem
 end
 
+-- Returns true if work that is no longer up has left its earlier failures behind. A planned stop
+-- keeps it from becoming stable, which must not raise an error about them.
+local function has_recovered(outage, progress)
+  return progress.was_stable or progress.was_up and outage.cause and not outage.is_error
+end
+
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
@@ -489,8 +497,8 @@ local function review(self, outage, find_obstacle)
   end
   if progress and progress.is_stable then
     end_outage(self, node, token)
-  elseif progress and progress.was_stable and token ~= self.stable_token then
-    -- The work has recovered between two polls, so this is a new outage.
+  elseif progress and has_recovered(outage, progress) and token ~= self.stable_token then
+    -- The present stop is a new outage.
     end_outage(self, node, token)
     self.outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }
   elseif self.is_idle then

@@ -352,12 +352,12 @@ function Oracle:sample(current)
   return self:find_difference(current, runs), self:find_problem()
 end
 
---- Waits until the hosts match the versions and `status` is clear, three times in a row. Work has
---- then stayed up, so its earlier failures no longer count. No fault may be active.
+--- Waits until the hosts match the versions and `status` is clear, twice in a row. No fault may be
+--- active.
 ---@param current changes.Version[]
 function Oracle:wait_quiet(current)
   local start_ms, truthful_ms, streak = self.c:now_ms(), self.c:now_ms(), 0
-  while streak < 3 do
+  while streak < 2 do
     local difference, problem = self:sample(current)
     streak = (difference or problem) and 0 or streak + 1
     if problem or not difference then
