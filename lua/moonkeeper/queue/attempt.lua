@@ -436,7 +436,7 @@ end
 function Attempt:conclude()
   -- The result lets the next attempt start, so it must follow the cleanup commands.
   if self.share then
-    self.share:wait_for_cleanup()
+    self.share.cleanups:finish()
   end
   if self.result then
     return

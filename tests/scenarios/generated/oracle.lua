@@ -62,14 +62,9 @@ end
 
 -- ---- exclusion ----------------------------------------------------------------------------------
 
-local function have_same_holder(a, b)
-  return a.node == b.node and a.env.MOONKEEPER_FENCE == b.env.MOONKEEPER_FENCE
-end
-
 --- Checks that no two programs have overlapped. The program `work container` leaves a container
 --- behind, which runs until `clean` succeeds on its host or the host loses power.
----@param repeats boolean? True if the script itself starts the program again within one run.
-function oracle.check_exclusion(c, repeats)
+function oracle.check_exclusion(c)
   if networks[c] then
     for _, period in ipairs(networks[c].periods) do
       networks[c]:count_periods(period.address) -- Fails if two of them overlap.
@@ -80,9 +75,7 @@ function oracle.check_exclusion(c, repeats)
   local container
   for _, run in ipairs(c:programs()) do
     if IS_WORK[run.name] then
-      local is_left = container
-        and (c:node(container.node).power_lost_ms or 0) < container.started_ms
-      if is_left and not (repeats and have_same_holder(run, container)) then
+      if container and (c:node(container.node).power_lost_ms or 0) < container.started_ms then
         t.fail(
           ("%s overlaps the container of %s"):format(describe_run(run), describe_run(container))
         )

@@ -17,7 +17,6 @@
 ---@field fails_at_once boolean? True if the work fails when $next returns, which cancels its children.
 ---@field is_detached boolean? True if the part returns before it has called $next.
 ---@field is_late boolean? True if the part calls $next so late that one of ENDINGS can come first.
----@field repeats boolean? True if one run calls $next repeatedly, without a cleanup in between.
 ---@field poke fun(node: t.Node, key: string)? Causes a call, if a write under "in/" does not.
 
 -- The traits:
@@ -308,7 +307,6 @@ parts.EXCLUSIVE_CALLBACKS = {
     'mk.kv.subscribe("work", "in/", function(_, lead) return $next(lead) end)',
     gives = LEADER,
     interrupts = true,
-    repeats = true,
   },
   define_kind("concurrency = 1, retries = $(0|5)$(|, exclusive = true)", submit),
   define_kind("retries = $(0|5)$(|, exclusive = false)", submit_with_key),

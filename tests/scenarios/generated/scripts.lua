@@ -61,7 +61,6 @@ function Chain:add(list, count)
       or (self.has_ending and part.is_late)
       or self.may_never_start
     self.poke = part.poke or self.poke
-    self.repeats = self.repeats or part.repeats
   end
 end
 
@@ -94,7 +93,6 @@ local function add_program(chain)
     update = make_app(chain:render() .. "\n-- version 2"),
     poke = chain.poke,
     is_steady = chain.is_steady,
-    repeats = chain.repeats,
     has_lock = chain.traits.lock,
     may_never_start = chain.may_never_start,
   }

@@ -17,7 +17,6 @@ local t = require "moonkeeper.test"
 ---@field poke fun(node: t.Node, key: string)? Gives the apps something to do.
 ---@field wall_ms integer? Initial time of the wall clocks.
 ---@field is_steady boolean? True if the work has a default lease, and never stops its program.
----@field repeats boolean? See generated.Part.
 ---@field has_lock boolean? True if the work holds the lock "work" only for its program.
 ---@field may_never_start boolean? True if the work may fail before its program can start.
 ---@field has_hosts boolean? True if the work consists of addresses and units instead of "work".
@@ -193,7 +192,7 @@ local function try_exclusion()
   if subject.may_never_start then
     c:run_for(AFTERMATH_MS)
     disturb()
-    return oracle.check_exclusion(c, subject.repeats)
+    return oracle.check_exclusion(c)
   end
   local first = poll(function()
     return oracle.find_last_run(c)
@@ -209,7 +208,7 @@ local function try_exclusion()
   c:run_for(math.random(AFTERMATH_MS))
   disturb()
   c:run_for(AFTERMATH_MS)
-  oracle.check_exclusion(c, subject.repeats)
+  oracle.check_exclusion(c)
   oracle.check_tokens(c)
   oracle.check_fencing(c)
 end
@@ -254,7 +253,7 @@ t.it("the guarantees hold for a generated script", function()
       local is_accepted, err = deploy(app, { trial_ms = 0 })
       if not is_accepted then
         t.match(err.message, "planted") -- An early error rightly fails the deployment.
-        return oracle.check_exclusion(c, subject.repeats)
+        return oracle.check_exclusion(c)
       end
     else
       print_app("start", app)

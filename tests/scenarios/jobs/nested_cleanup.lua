@@ -119,6 +119,18 @@ t.it("a slow command of one task does not delay the failover of another [slow]",
   t.eq(#c:programs "work", 2)
 end, LONG)
 
+t.it("the next attempt waits for a failing command until its lock expires [slow]", function()
+  local source =
+    APP:format "mk.task.with_timeout(4000, locked, 'a', function() defer() work() end) error 'x'"
+  local c <close> = source_app.start(source, { work = {}, clean = { run_ms = 100, code = 1 } }, 3)
+  t.ok(c:wait_leader():eval "return (mk.queue('q'):submit 'job')")
+  c:run_for(80000)
+  local work, clean = c:programs "work", c:programs "clean"
+  t.eq(#work, 2)
+  t.ge(#clean, 2)
+  t.le(clean[#clean].ended_ms, work[2].started_ms)
+end, LONG)
+
 t.it("a command that does not fit in an enclosing lock is refused", function()
   local c <close> = source_app.start("", { clean = {} }, 1)
   local _, err = c:wait_leader():eval [[

@@ -16,6 +16,7 @@
 -- A further lost update, or that of a single change, is a failure.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
+local cleanup_group = require "moonkeeper.api.lease.cleanup_group"
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -136,6 +137,7 @@ end
 ---@field settings table Options of subscribe(), with their defaults.
 ---@field app string
 ---@field lead table Holder of the leader-only work, which fences the commands.
+---@field cleanups cleanup_group.Group The commands that the current call has deferred.
 ---@field id integer? ID of the subscription, once its settings are stored.
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
@@ -257,6 +259,7 @@ end
 -- the error and its public text. `is_partial` is true for a single change after which its
 -- transaction continues.
 function Consumer:supervise_call(items, is_partial)
+  self.cleanups:finish() -- A split batch has several calls before its acknowledgment.
   self.has_raised_lost_update = false
   local where = "subscription " .. self.name
   local ok, result, text = supervise(where, self.call_handler, self, items, is_partial)
@@ -337,6 +340,7 @@ function Consumer:deliver_batch()
       "subscription handler failed",
       { subscription = self.name, err = failure, retry_in_ms = pause_ms }
     )
+    self.cleanups:finish()
     task.sleep(pause_ms)
     limit = math.min(limit, #batch.items) -- The batch must not grow between attempts.
   end
@@ -367,6 +371,7 @@ function Consumer:consume()
     end
     reply, err = self:propose("acknowledge", { sequence = batch.sequence })
     self.acknowledged = batch.sequence
+    self.cleanups:finish() -- Any earlier, and a failover during the cleanup would repeat the batch.
   until not reply
   return err
 end
@@ -453,6 +458,7 @@ function subscription.subscribe(name, prefix, handler, opts)
       settings = settings,
       app = app,
       lead = lead,
+      cleanups = cleanup_group.enter(core.current()),
     }, Consumer)
     consumer:run()
   end, { interruptible = true })

@@ -13,6 +13,7 @@
 -- *cleanup proof* is a secret that releases the lease. If the node crashes, its *guardian* process
 -- reveals that secret once the commands have succeeded.
 local budget = require "moonkeeper.api.lease.budget"
+local cleanup_group = require "moonkeeper.api.lease.cleanup_group"
 local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -306,9 +307,9 @@ function cleanup.add(lease, command)
   command.finished = task.event()
   core.start_daemon(supervise, lease, command)
   table.insert(lease.cleanups, command)
-  local run = lease.cleaned and shared.find()
-  if run then
-    run:add_cleanup(lease.cleaned)
+  local group = lease.cleaned and cleanup_group.find()
+  if group then
+    group:add(lease.cleaned)
   end
 end
 

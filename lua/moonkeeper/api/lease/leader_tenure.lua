@@ -4,8 +4,12 @@
 -- or the lease expires, and the tenure's cleaner (src/script/lead/lead.h) holds up whatever must
 -- follow them on this host. Later leaders wait for the records of lease.cleanup_records. `lead` is
 -- the holder object that the work has received.
+--
+-- A subscription runs the commands after each call of its handler, while the tenure continues. Its
+-- next command then gets a new object and a new cleaner.
 local budget = require "moonkeeper.api.lease.budget"
 local cleanup = require "moonkeeper.api.lease.cleanup"
+local cleanup_group = require "moonkeeper.api.lease.cleanup_group"
 local cleanup_records = require "moonkeeper.api.lease.cleanup_records"
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
@@ -27,7 +31,8 @@ local tenures = {} -- tenures that have a cleaner, by lead.key
 ---@field record_leases integer[] IDs of the leases of their records.
 ---@field cleaner mk.Task Task that waits for the end of the work and then runs the commands.
 ---@field scope integer Process scope of the work.
----@field ended_ms integer? When the work ended.
+---@field due mk.Event Set to run the commands before the tenure ends.
+---@field ended_ms integer? When the work or the call ended.
 ---@field released mk.Event Set once all commands have finished.
 local Tenure = {}
 Tenure.__index = Tenure
@@ -56,25 +61,41 @@ function Tenure.update_deadlines() end
 -- Called when a command has finished or has permanently lost its supervisor. Work that is still
 -- running would have no cleanup anymore, so it is restarted.
 function Tenure:finish()
-  core.restart_tenure(self.cleaner, "a cleanup command has ended")
+  if not self.due.is_set then
+    core.restart_tenure(self.cleaner, "a cleanup command has ended")
+  end
 end
 
--- Runs as `tenure.cleaner`. The node wakes it from core.park() when the tenure ends.
+--- Runs the commands without ending the tenure, and waits for them.
+---@async
+function Tenure:run_commands()
+  self.due:set()
+  self.released:wait()
+end
+
+-- Runs as `tenure.cleaner`. The end of the tenure interrupts any of its waits, so each is a loop.
 local function clean(tenure, key)
-  while core.has_tenure(tenure.cleaner) do
-    core.park()
-    core.check()
+  while core.has_tenure(tenure.cleaner) and not tenure.due.is_set do
+    tenure.due:wait()
   end
   tenures[key] = nil
   tenure.ended_ms = core.now_ms()
-  local commands = core.spawn(cleanup.run_all, tenure)
-  -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer.
-  -- Once the cleaner is abandoned, only the next tenure waits for it.
-  commands:join(tenure:limit_ms())
-  if not commands:is_done() then
-    core.abandon_cleaner(tenure.cleaner)
+  local done = task.event()
+  core.spawn(function()
+    cleanup.run_all(tenure)
+    done:set()
+  end)
+  while not done.is_set do
+    local left_ms = tenure:expiry_ms() - core.now_ms()
+    if left_ms > 0 then
+      done:wait(left_ms)
+    else
+      -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer.
+      -- Once the cleaner is abandoned, only the next tenure waits for it.
+      core.abandon_cleaner(tenure.cleaner)
+      done:wait()
+    end
   end
-  core.wait_task(commands)
   cleanup_records.remove(tenure.proof.hash, tenure.record_leases)
   tenure.released:set()
 end
@@ -92,11 +113,16 @@ local function reserve(lead, proof, command)
       cleanup_ms = 0,
       reserved_ms = 0,
       record_leases = {},
+      due = task.event(),
       released = task.event(),
     }, Tenure)
     tenure.cleaner = core.start_daemon(clean, tenure, lead.key)
     core.set_urgent(tenure.cleaner, URGENT)
     tenures[lead.key] = tenure
+    local group = cleanup_group.find()
+    if group then
+      group.tenure = tenure
+    end
   end
   tenure.reserved_ms = tenure.reserved_ms + command.timeout_ms
   -- The call also tells the node how long to wait for the cleaner.

@@ -5,6 +5,7 @@
 -- already started must end before that command too, so they get the process scope of the own lease
 -- in advance, and are bound to it when it exists.
 local by_task = require "moonkeeper.api.lease.by_task"
+local cleanup_group = require "moonkeeper.api.lease.cleanup_group"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 
@@ -14,7 +15,7 @@ local names = require "moonkeeper.util.names"
 ---@field scope integer Process scope of the own lease.
 ---@field lease lease.Lease? The own lease, once it has been taken.
 ---@field processes exec.Process[] The programs that were running before then.
----@field cleanups mk.TaskEvent[] `cleaned` of the own lease and of the run's locks, if they have commands.
+---@field cleanups cleanup_group.Group The commands of the own lease and of the run's locks.
 local Run = {}
 Run.__index = Run
 
@@ -32,7 +33,7 @@ function shared.enter(work, take_lease)
     take_lease = take_lease,
     scope = core.process_scope(),
     processes = {},
-    cleanups = {},
+    cleanups = cleanup_group.enter(work),
   }
   runs[work] = setmetatable(run, Run)
   return run
@@ -67,27 +68,6 @@ function Run:add_process(process)
   elseif not names.is_one_of(self.lease, process.leases) then
     table.insert(process.leases, self.lease)
     self.lease:bind_process(process)
-  end
-end
-
---- Makes wait_for_cleanup() wait for the commands of a lease.
----@param cleaned mk.TaskEvent
-function Run:add_cleanup(cleaned)
-  local pending = { cleaned } -- The list is rebuilt to drop the cleanups that are over.
-  for _, other in ipairs(self.cleanups) do
-    if other ~= cleaned and not other.is_set then
-      table.insert(pending, other)
-    end
-  end
-  self.cleanups = pending
-end
-
---- Waits until the commands have succeeded or have run out of time. That includes those of a lock,
---- because a canceled call of mk.lock.with does not wait for them.
----@async
-function Run:wait_for_cleanup()
-  for _, cleaned in ipairs(self.cleanups) do
-    cleaned:wait()
   end
 end
 

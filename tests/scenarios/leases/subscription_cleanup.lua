@@ -1,0 +1,98 @@
+-- The cleanup commands of a subscription's handler run after each call, and before the next one.
+local mk = require "moonkeeper"
+local source_app = require "lib.source_app"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local APP = [[
+  local function work() assert(mk.exec.run({ "work" }, { check = true })) end
+  local function defer() mk.exec.defer({ "clean" }, { timeout_ms = 5000 }) end
+  local function locked(fn) return assert(mk.lock.with("a", { limit = 2, ttl_ms = 60000 }, fn)) end
+  mk.kv.subscribe("s", "in/", function(_, lead)
+    note(lead.token)
+    %s
+  end, { batch = 1 })]]
+
+local function start(body, clean)
+  local programs = { work = { run_ms = 1000 }, clean = clean or { run_ms = 3000 } }
+  local c = source_app.start(APP:format(body), programs, 3)
+  for i = 1, 3 do
+    t.ok(c:propose("kv", "set", { key = "in/" .. i, value = i }))
+  end
+  return c
+end
+
+local function check_order(c, calls)
+  local work, clean = c:programs "work", c:programs "clean"
+  t.ge(#work, calls)
+  for i = 1, calls do
+    t.le(work[i].ended_ms, clean[i].started_ms)
+    t.le(clean[i].ended_ms, work[i + 1] and work[i + 1].started_ms or math.huge)
+  end
+end
+
+local function list_records(c)
+  return t.ok(c:query("kv", "list", { prefix = "lock/singleton/mk.cleanup/" })).items
+end
+
+for _, case in ipairs {
+  { "succeeds", "defer() work()" },
+  { "raises an error", "defer() work() error 'broken'" },
+  { "asks for a retry", "defer() work() return mk.kv.retry 'later'" },
+  { "times out", "return mk.task.with_timeout(500, function() defer() work() end)" },
+  { "has a lock", "locked(function() defer() work() end)" },
+  {
+    "times out under a lock",
+    "return mk.task.with_timeout(500, locked, function() defer() work() end)",
+  },
+} do
+  t.it("a command runs between the calls of a handler that " .. case[1], function()
+    local c <close> = start(case[2])
+    c:run_for(20000)
+    check_order(c, 3)
+    local tokens = source_app.list_notes(c)
+    t.eq(tokens[3], tokens[1]) -- The delivery has not been restarted.
+  end)
+end
+
+t.it("the commands do not accumulate", function()
+  local c <close> = start "defer() defer() work()"
+  c:run_for(30000)
+  t.eq({ #c:programs "work", #c:programs "clean", list_records(c) }, { 3, 6, {} })
+  t.ok(c:transfer(c:leader().id % 3 + 1))
+  c:run_for(10000)
+  t.eq({ #c:programs "work", #c:programs "clean" }, { 3, 6 })
+end)
+
+t.it("a failing command is reported, and delays the next call until it has timed out", function()
+  local c <close> = start("defer() work()", { code = 1 })
+  c:run_for(30000)
+  local work = c:programs "work"
+  t.eq(#work, 3)
+  t.ge(work[2].started_ms - work[1].ended_ms, 4000)
+  t.match(mk.json.encode(t.ok(c:leader():status()).problems), "cleanup_failed")
+end)
+
+for _, fault in ipairs { "crash", "isolate", "transfer" } do
+  t.it(("the next leader waits for a command that runs during a %s"):format(fault), function()
+    local c <close> = start "defer() work()"
+    local first = c:run_until(function()
+      return c:programs("clean")[1]
+    end, 5000, "the cleanup")
+    c[fault](c, fault == "transfer" and first.node % 3 + 1 or first.node)
+    c:run_for(40000)
+    check_order(c, 3)
+    t.eq(#c:programs "work", 3)
+    t.eq(list_records(c), {})
+  end)
+end
+
+t.it("a transfer waits for a command that is already running", function()
+  local c <close> = start "defer() work()"
+  local first = c:run_until(function()
+    return c:programs("clean")[1]
+  end, 5000, "the cleanup")
+  t.ok(c:transfer(first.node % 3 + 1))
+  t.ok(c:programs("clean")[1].ended_ms, "the command is still running")
+end)
