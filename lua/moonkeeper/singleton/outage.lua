@@ -52,6 +52,8 @@ local task = require "moonkeeper.api.task"
 ---@field is_delayed boolean? True while singleton.starts keeps the work from starting.
 ---@field has_nonmember boolean? True once a holder that is not a member has been reported.
 ---@field is_error boolean? True while an error is reported.
+---@field last_answer { token: integer, up_ms: integer? }? From the latest progress of a holder.
+---@field planned_stop { token: integer, down_ms: integer }? The first one, and the downtime before it.
 ---@field appears_up boolean? True if the work is up, and no earlier attempt casts doubt on it.
 
 --- The fields of a singleton that this module maintains.
@@ -94,31 +96,27 @@ function outages.rise_ms(self)
   return self.check and self.rise * self.interval_ms or 0
 end
 
--- Returns why the work on this node ended unexpectedly, or nil.
-local function find_fault(self, held)
-  if held.error and held.error.is_from_fail then
-    return ("it has failed on %s: %s"):format(me, held.error.text)
-  end
-  if not self.healthy then
-    return ("%s has become unhealthy: %s"):format(me, self.check_failure)
-  end
-  local stop_error = held.lease.stop_error
-  if stop_error and stop_error.code == "fenced" then
-    return me .. " has lost its lease"
+-- Returns how long the work had been up when a planned stop began, or nil.
+local function find_worked_ms(held)
+  local since_ms, until_ms = held.working_since_ms, held.lease.stopping_since_ms
+  if since_ms and until_ms and not held.error and not held.has_fault then
+    return until_ms - since_ms
   end
 end
 
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is
---- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure, and `was_up`
---- whether it was up when a planned stop began.
+--- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure, and during a
+--- planned stop, `worked_ms` is the time for which it had been up.
 function outages.get_progress(self)
   local held = self.current
   if not held then
     return nil
   end
   if phase.get(held) ~= "running" or held.error then
-    local was_up = held.working_since_ms ~= nil and not held.error and not find_fault(self, held)
-    return { was_stable = held.token == self.stable_token, was_up = was_up }
+    local worked_ms = find_worked_ms(held)
+    local was_stable = held.token == self.stable_token
+      or (worked_ms or 0) >= failures.stable_ms(self)
+    return { was_stable = was_stable, worked_ms = worked_ms }
   end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
@@ -147,6 +145,20 @@ local function fetch_progress(self, node)
     return answer.progress
   end
   return { is_stable = answer.state == "running" or answer.state == "absent" }
+end
+
+-- Returns why the work on this node ended unexpectedly, or nil.
+local function find_fault(self, held)
+  if held.error and held.error.is_from_fail then
+    return ("it has failed on %s: %s"):format(me, held.error.text)
+  end
+  if not self.healthy then
+    return ("%s has become unhealthy: %s"):format(me, self.check_failure)
+  end
+  local stop_error = held.lease.stop_error
+  if stop_error and stop_error.code == "fenced" then
+    return me .. " has lost its lease"
+  end
 end
 
 --- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on
@@ -183,7 +195,9 @@ function outages.update(self)
   self.outage = self.outage or { since_ms = core.now_ms(), held_ms = core.now_ms() }
   self.outage.is_delayed = starts.find_delay(self) ~= nil
   if held then
-    self.outage.cause = find_fault(self, held) or self.outage.cause
+    local fault = find_fault(self, held)
+    held.has_fault = held.has_fault or fault ~= nil
+    self.outage.cause = fault or self.outage.cause
   end
 end
 
@@ -472,10 +486,27 @@ local function review_ongoing(self, outage, node, progress, find_obstacle)
   return problem
 end
 
--- Returns true if work that is no longer up has left its earlier failures behind. A planned stop
--- keeps it from becoming stable, which must not raise an error about them.
-local function has_recovered(outage, progress)
-  return progress.was_stable or progress.was_up and outage.cause and not outage.is_error
+-- Returns how long the holder's work had been up if it is in a planned stop, and otherwise nil. An
+-- app that is being reloaded does not answer, so its last answer is kept.
+local function observe_planned_stop(outage, node, token, progress)
+  if progress then
+    outage.last_answer = { token = token, up_ms = progress.working_ms or progress.worked_ms }
+    return progress.worked_ms
+  end
+  local member, answer = find_member(node), outage.last_answer
+  return member and member.online and answer and answer.token == token and answer.up_ms or nil
+end
+
+-- Repaired work may be stopped before it is stable, which must not raise an error about its earlier
+-- failures. The outage therefore does not age during a planned stop. That applies only once, because
+-- a series of stops would hide it.
+local function discount_planned_stop(outage, token, worked_ms)
+  local now_ms = core.now_ms()
+  outage.planned_stop = outage.planned_stop
+    or { token = token, down_ms = math.max(0, now_ms - worked_ms - outage.since_ms) }
+  if outage.planned_stop.token == token then
+    outage.since_ms = now_ms - outage.planned_stop.down_ms
+  end
 end
 
 -- Ends the outage or returns its problem, if any.
@@ -492,13 +523,17 @@ local function review(self, outage, find_obstacle)
   if node or is_planned_vacancy(self, outage) then
     outage.held_ms = core.now_ms()
   end
+  local worked_ms = node and observe_planned_stop(outage, node, token, progress)
+  if worked_ms and outage.cause and not outage.is_error then
+    discount_planned_stop(outage, token, worked_ms)
+  end
   if node and not progress then
     return nil -- The node itself reports an unreachable member.
   end
   if progress and progress.is_stable then
     end_outage(self, node, token)
-  elseif progress and has_recovered(outage, progress) and token ~= self.stable_token then
-    -- The present stop is a new outage.
+  elseif progress and progress.was_stable and token ~= self.stable_token then
+    -- The work has recovered between two polls, so this is a new outage.
     end_outage(self, node, token)
     self.outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }
   elseif self.is_idle then

@@ -27,6 +27,7 @@ local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descend
 ---@field outer lease.Lease? Lease whose work encloses this lease's work.
 ---@field inner table<integer, lease.Lease> Leases whose `outer` is this one, by ID.
 ---@field stop_error mk.Error? Why the work must stop. The code is "fenced" after a loss.
+---@field stopping_since_ms integer? When `stop_error` was set.
 ---@field results table? Packed results of the protected call of the function.
 ---@field is_work_finished boolean?
 ---@field has_returned_in_time boolean? True if the function has returned before any stop.
@@ -59,6 +60,7 @@ end
 -- counts.
 function holder.stop(lease, err)
   lease.stop_error = lease.stop_error or err
+  lease.stopping_since_ms = lease.stopping_since_ms or core.now_ms()
   lease.changed:set()
 end
 

@@ -45,6 +45,7 @@ local me = core.info().id
 ---@field starting_since_ms integer When the work last began to start.
 ---@field detail string? The function's description of its start.
 ---@field working_since_ms integer? When the work came up. Nil while it is starting.
+---@field has_fault boolean? True once singleton.outage has found that the stop is not a planned one.
 ---@field worked_ms integer? Time for which the work had been up when it began to stop.
 ---@field error singleton.WorkError?
 
