@@ -91,8 +91,9 @@ local function clean(tenure, key)
       done:wait(left_ms)
     else
       -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer.
-      -- Once the cleaner is abandoned, only the next tenure waits for it.
+      -- Once the cleaner is abandoned, only the next tenure waits for it, and reports that wait.
       core.abandon_cleaner(tenure.cleaner)
+      core.restart_tenure(tenure.cleaner, "a cleanup command cannot be stopped")
       done:wait()
     end
   end
