@@ -194,8 +194,9 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
 }
 
 /* Applies the requested mode and ownership. The defaults are the mode of the replaced file, and its
- * owner and group as far as permitted. old may be NULL. */
-static enum err set_permissions(int descriptor, const struct stat *old, const struct job *job)
+ * owner and group as far as permitted. old is the status of the file at `path`, or NULL. */
+static enum err set_permissions(int descriptor, const char *path, const struct stat *old,
+                                const struct job *job)
 {
     /* Only root can give a file away, but any member of its group can keep the group. */
     if (old != NULL && fchown(descriptor, old->st_uid, old->st_gid) != 0) {
@@ -206,6 +207,12 @@ static enum err set_permissions(int descriptor, const struct stat *old, const st
         fchown(descriptor, job->ownership.user, job->ownership.group) != 0) {
         return err_from_errno(errno);
     }
+    /* An NFSv4 ACL admits the file's group at once, so it follows the ownership. With a POSIX ACL,
+     * the mode's group bits are its mask. Without the ACL, the group would get them. */
+    const enum err e = old != NULL ? file_access_copy(path, descriptor) : ERR_OK;
+    if (e != ERR_OK) {
+        return e;
+    }
     if (job->mode != FILES_MODE_DEFAULT) {
         return fchmod(descriptor, (mode_t)job->mode) == 0 ? ERR_OK : err_from_errno(errno);
     }
@@ -215,14 +222,10 @@ static enum err set_permissions(int descriptor, const struct stat *old, const st
     return ERR_OK;
 }
 
-/* Sets the permissions, writes the data and syncs it. old is the replaced file, or NULL. */
-static enum err fill_new_file(int descriptor, const struct stat *old, const struct job *job)
+/* Writes the data and syncs it. */
+static enum err fill_new_file(int descriptor, const struct job *job)
 {
-    enum err e = set_permissions(descriptor, old, job);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = write_all(descriptor, slice_bytes(job->data));
+    const enum err e = write_all(descriptor, slice_bytes(job->data));
     if (e != ERR_OK) {
         return e;
     }
@@ -249,10 +252,9 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    /* With an ACL, the mode's group bits are its mask. Without the ACL, the group would get them. */
-    e = exists ? file_access_copy(full_path, descriptor) : ERR_OK;
+    e = set_permissions(descriptor, full_path, exists ? &old : NULL, job);
     if (e == ERR_OK) {
-        e = fill_new_file(descriptor, exists ? &old : NULL, job);
+        e = fill_new_file(descriptor, job);
     }
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
@@ -311,7 +313,7 @@ static enum err append_to_open_file(int descriptor, const struct job *job, char 
     if (fstat(descriptor, &info) != 0) {
         return err_from_errno(errno);
     }
-    enum err e = set_permissions(descriptor, NULL, job);
+    enum err e = set_permissions(descriptor, NULL, NULL, job);
     if (e != ERR_OK) {
         return e;
     }
