@@ -498,8 +498,8 @@ local function observe_planned_stop(outage, node, token, progress)
 end
 
 -- Repaired work may be stopped before it is stable, which must not raise an error about its earlier
--- failures. The outage therefore does not age during a planned stop. That applies only once, because
--- a series of stops would hide it.
+-- failures. The outage therefore does not age during a planned stop. That applies only once,
+-- because a series of stops would hide it.
 local function discount_planned_stop(outage, token, worked_ms)
   local now_ms = core.now_ms()
   outage.planned_stop = outage.planned_stop
