@@ -1,4 +1,5 @@
 /* Tests that TZif parsing agrees with the C library and rejects invalid files. */
+#include <endian.h>
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -180,6 +181,22 @@ static void invalid_zone_file_is_rejected(void **state)
     buffer_close(&file);
 }
 
+static void transition_in_the_far_future_is_rejected(void **state)
+{
+    (void)state;
+    struct buffer file = {0};
+    read_system_zone_file("Europe/Berlin", &file);
+    struct time_zone *zone = malloc(time_zone_size(buffer_bytes(&file)));
+    assert_int_equal(time_zone_read("Berlin", buffer_bytes(&file), zone, NULL), ERR_OK);
+    const uint64_t last = htobe64((uint64_t)zone->transitions[zone->transitions_count - 1].at_s);
+    uint8_t *stored = memmem(file.data, file.size, &last, sizeof last);
+    assert_non_null(stored);
+    stored[0] = 0x7f;
+    assert_int_equal(time_zone_read("Berlin", buffer_bytes(&file), zone, NULL), ERR_INVALID);
+    free(zone);
+    buffer_close(&file);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -188,6 +205,7 @@ int main(void)
         cmocka_unit_test(spans_are_contiguous),
         cmocka_unit_test(tz_rules_follow_posix),
         cmocka_unit_test(invalid_zone_file_is_rejected),
+        cmocka_unit_test(transition_in_the_far_future_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
