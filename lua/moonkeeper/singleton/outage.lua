@@ -28,6 +28,9 @@
 --                                                     DOWN_MS
 --   `is_stable`          the work has stayed up       none; the outage ends
 --
+-- An outage that is not yet an error does not age during its first planned stop. The silence of an
+-- online holder counts as such a stop, because a reload cannot be told from a stall.
+--
 -- A kept singleton (see singleton.reservation) is an error after DOWN_MS, even without a holder.
 local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
@@ -97,7 +100,7 @@ function outages.rise_ms(self)
 end
 
 -- Returns how long the work had been up when a planned stop began, or nil.
-local function find_worked_ms(held)
+local function find_uptime_ms(held)
   local since_ms, until_ms = held.working_since_ms, held.lease.stopping_since_ms
   if since_ms and until_ms and not held.error and not held.has_fault then
     return until_ms - since_ms
@@ -106,17 +109,17 @@ end
 
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is
 --- up. Otherwise, `was_stable` tells whether it had stayed up earlier in this tenure, and during a
---- planned stop, `worked_ms` is the time for which it had been up.
+--- planned stop, `uptime_ms` is the time for which it had been up.
 function outages.get_progress(self)
   local held = self.current
   if not held then
     return nil
   end
   if phase.get(held) ~= "running" or held.error then
-    local worked_ms = find_worked_ms(held)
+    local uptime_ms = find_uptime_ms(held)
     local was_stable = held.token == self.stable_token
-      or (worked_ms or 0) >= failures.stable_ms(self)
-    return { was_stable = was_stable, worked_ms = worked_ms }
+      or (uptime_ms or 0) >= failures.stable_ms(self)
+    return { was_stable = was_stable, uptime_ms = uptime_ms }
   end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
@@ -490,8 +493,8 @@ end
 -- app that is being reloaded does not answer, so its last answer is kept.
 local function observe_planned_stop(outage, node, token, progress)
   if progress then
-    outage.last_answer = { token = token, up_ms = progress.working_ms or progress.worked_ms }
-    return progress.worked_ms
+    outage.last_answer = { token = token, up_ms = progress.working_ms or progress.uptime_ms }
+    return progress.uptime_ms
   end
   local member, answer = find_member(node), outage.last_answer
   return member and member.online and answer and answer.token == token and answer.up_ms or nil
@@ -500,10 +503,10 @@ end
 -- Repaired work may be stopped before it is stable, which must not raise an error about its earlier
 -- failures. The outage therefore does not age during a planned stop. That applies only once,
 -- because a series of stops would hide it.
-local function discount_planned_stop(outage, token, worked_ms)
+local function discount_planned_stop(outage, token, uptime_ms)
   local now_ms = core.now_ms()
   outage.planned_stop = outage.planned_stop
-    or { token = token, down_ms = math.max(0, now_ms - worked_ms - outage.since_ms) }
+    or { token = token, down_ms = math.max(0, now_ms - uptime_ms - outage.since_ms) }
   if outage.planned_stop.token == token then
     outage.since_ms = now_ms - outage.planned_stop.down_ms
   end
@@ -523,9 +526,9 @@ local function review(self, outage, find_obstacle)
   if node or is_planned_vacancy(self, outage) then
     outage.held_ms = core.now_ms()
   end
-  local worked_ms = node and observe_planned_stop(outage, node, token, progress)
-  if worked_ms and outage.cause and not outage.is_error then
-    discount_planned_stop(outage, token, worked_ms)
+  local uptime_ms = node and observe_planned_stop(outage, node, token, progress)
+  if uptime_ms and outage.cause and not outage.is_error then
+    discount_planned_stop(outage, token, uptime_ms)
   end
   if node and not progress then
     return nil -- The node itself reports an unreachable member.

@@ -46,7 +46,7 @@ local me = core.info().id
 ---@field detail string? The function's description of its start.
 ---@field working_since_ms integer? When the work came up. Nil while it is starting.
 ---@field has_fault boolean? True once singleton.outage has found that the stop is not a planned one.
----@field worked_ms integer? Time for which the work had been up when it began to stop.
+---@field worked_ms integer? Time from the call of the function until all its tasks had ended.
 ---@field error singleton.WorkError?
 
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
