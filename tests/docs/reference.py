@@ -298,6 +298,7 @@ def core_declarations():
         "",
         "---@type lightuserdata",
         "core.null = nil",
+        "core.CLEANUPS_MAX = 0",
         'core.COMMANDS_PREFIX = ""',
         *(
             f"core.{table} = {{}}"

@@ -6,6 +6,7 @@ local core = {}
 
 ---@type lightuserdata
 core.null = nil
+core.CLEANUPS_MAX = 0
 core.COMMANDS_PREFIX = ""
 core.base64 = {}
 core.crypto = {}

@@ -358,4 +358,6 @@ void api_exec_add(lua_State *L)
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
+    lua_pushinteger(L, PROCESS_CLEANUPS_MAX);
+    lua_setfield(L, -2, "CLEANUPS_MAX");
 }

@@ -96,3 +96,71 @@ t.it("a transfer waits for a command that is already running", function()
   t.ok(c:transfer(first.node % 3 + 1))
   t.ok(c:programs("clean")[1].ended_ms, "the command is still running")
 end)
+
+for _, fault in ipairs { "reload", "restart" } do
+  t.it(("a command runs before the next call after a %s"):format(fault), function()
+    local c <close> = start "defer() work()"
+    local first = c:run_until(function()
+      return c:programs("work")[1]
+    end, 5000, "the work")
+    c[fault](c, first.node)
+    c:run_for(40000)
+    check_order(c, #c:programs "work")
+    t.eq(#c:programs "clean", #c:programs "work")
+    t.eq(list_records(c), {})
+  end)
+end
+
+-- The default batch has more changes than a call can have commands.
+local PER_CHANGE = [[
+  local function handle(change)
+    mk.exec.defer({ "clean", change.key })
+    return mk.exec.run({ "work", change.key }, { check = true })
+  end
+  mk.kv.subscribe("s", "in/", function(changes)
+    while not mk.kv.get "go" do mk.task.sleep(100) end
+    %s
+  end)]]
+
+local function count_by_key(programs)
+  local counts = {}
+  for _, program in ipairs(programs) do
+    counts[program.arguments] = (counts[program.arguments] or 0) + 1
+  end
+  return counts
+end
+
+for _, case in ipairs {
+  { "a loop", "for _, change in ipairs(changes) do assert(handle(change)) end" },
+  { "a loop with pcall", "for _, change in ipairs(changes) do pcall(handle, change) end" },
+  { "a map", "return mk.task.map(changes, 8, handle)" },
+} do
+  for _, load in ipairs { { txns = 300, size = 1 }, { txns = 2, size = 70 } } do
+    local name = "%s defers a command for each change of %d transactions of %d"
+    t.it(name:format(case[1], load.txns, load.size), function()
+      local programs = { work = { run_ms = 1 }, clean = { run_ms = 1 } }
+      local c <close> = source_app.start(PER_CHANGE:format(case[2]), programs)
+      for i = 1, load.txns do
+        local ops = {}
+        for j = 1, load.size do
+          ops[j] = { op = "set", key = ("in/%d/%d"):format(i, j), value = 1 }
+        end
+        t.ok(c:propose("kv", "txn", { ops = ops }))
+      end
+      t.ok(c:propose("kv", "set", { key = "go", value = true }))
+      c:run_for(30000)
+      local worked, cleaned = count_by_key(c:programs "work"), count_by_key(c:programs "clean")
+      for i = 1, load.txns do
+        for j = 1, load.size do
+          local key = ("in/%d/%d"):format(i, j)
+          t.ge(cleaned[key] or 0, t.ok(worked[key], key .. " was not handled"))
+        end
+      end
+      -- Only the first batch that is too large is repeated, and each transaction that is.
+      local overflows = load.size == 1 and 1 or load.txns
+      t.le(#c:programs "work", load.txns * load.size + overflows * 63)
+      t.eq(list_records(c), {})
+      t.eq(t.ok(c:query("kv", "subscriptions", {}))[1].lag, 0)
+    end)
+  end
+end

@@ -8,7 +8,7 @@
 -- which counts as a success (util/conflicts.lua). However, the handler may have returned at that
 -- error and skipped the rest of the batch. The batch is therefore *split*: it is delivered again
 -- one transaction at a time, and a transaction with the same result is delivered one change at a
--- time.
+-- time. A batch is also split if its call has too many cleanup commands.
 --
 -- After a lost update, the handler's own writes may defeat each other in every attempt. The batch
 -- is therefore *serialized*: it is delivered again one transaction at a time, and mk.task.map makes
@@ -263,6 +263,12 @@ function Consumer:supervise_call(items, is_partial)
   self.has_raised_lost_update = false
   local where = "subscription " .. self.name
   local ok, result, text = supervise(where, self.call_handler, self, items, is_partial)
+  if #items > 1 and self.cleanups:has_overflowed() then
+    if not is_one_transaction(items) then -- Otherwise, each full batch would repeat its work.
+      self.settings.batch = math.min(self.settings.batch, #items) // 2
+    end
+    return true, SPLIT
+  end
   if self.has_raised_lost_update and not self.is_serial then
     return true, SERIALIZE
   end

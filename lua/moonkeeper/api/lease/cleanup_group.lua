@@ -39,6 +39,12 @@ function Group:add(cleaned)
   self.pending = pending
 end
 
+--- Returns true if a command without a lease has been refused because there were too many.
+---@return boolean
+function Group:has_overflowed()
+  return self.tenure ~= nil and #self.tenure.cleanups > core.CLEANUPS_MAX
+end
+
 --- Returns once the commands have succeeded or have run out of time. The function must have ended.
 ---@async
 function Group:finish()
