@@ -121,6 +121,24 @@ local PER_CHANGE = [[
     while not mk.kv.get "go" do mk.task.sleep(100) end
     %s
   end)]]
+local LOOP = "for _, change in ipairs(changes) do assert(handle(change)) end"
+local PCALL_LOOP = "for _, change in ipairs(changes) do pcall(handle, change) end"
+local LOCKED = "return mk.lock.with('a', { ttl_ms = %s }, function() %s return true end)"
+
+-- Returns a cluster whose handler finds a backlog of `count` transactions with `size` changes each.
+local function start_with_backlog(body, count, size)
+  local programs = { work = { run_ms = 1 }, clean = { run_ms = 1 } }
+  local c = source_app.start(PER_CHANGE:format(body), programs)
+  for i = 1, count do
+    local ops = {}
+    for j = 1, size do
+      ops[j] = { op = "set", key = ("in/%d/%d"):format(i, j), value = 1 }
+    end
+    t.ok(c:propose("kv", "txn", { ops = ops }))
+  end
+  t.ok(c:propose("kv", "set", { key = "go", value = true }))
+  return c
+end
 
 local function count_by_key(programs)
   local counts = {}
@@ -130,37 +148,47 @@ local function count_by_key(programs)
   return counts
 end
 
-for _, case in ipairs {
-  { "a loop", "for _, change in ipairs(changes) do assert(handle(change)) end" },
-  { "a loop with pcall", "for _, change in ipairs(changes) do pcall(handle, change) end" },
-  { "a map", "return mk.task.map(changes, 8, handle)" },
-} do
-  for _, load in ipairs { { txns = 300, size = 1 }, { txns = 2, size = 70 } } do
-    local name = "%s defers a command for each change of %d transactions of %d"
-    t.it(name:format(case[1], load.txns, load.size), function()
-      local programs = { work = { run_ms = 1 }, clean = { run_ms = 1 } }
-      local c <close> = source_app.start(PER_CHANGE:format(case[2]), programs)
-      for i = 1, load.txns do
-        local ops = {}
-        for j = 1, load.size do
-          ops[j] = { op = "set", key = ("in/%d/%d"):format(i, j), value = 1 }
-        end
-        t.ok(c:propose("kv", "txn", { ops = ops }))
-      end
-      t.ok(c:propose("kv", "set", { key = "go", value = true }))
-      c:run_for(30000)
-      local worked, cleaned = count_by_key(c:programs "work"), count_by_key(c:programs "clean")
-      for i = 1, load.txns do
-        for j = 1, load.size do
-          local key = ("in/%d/%d"):format(i, j)
-          t.ge(cleaned[key] or 0, t.ok(worked[key], key .. " was not handled"))
-        end
-      end
-      -- Only the first batch that is too large is repeated, and each transaction that is.
-      local overflows = load.size == 1 and 1 or load.txns
-      t.le(#c:programs "work", load.txns * load.size + overflows * 63)
-      t.eq(list_records(c), {})
-      t.eq(t.ok(c:query("kv", "subscriptions", {}))[1].lag, 0)
-    end)
-  end
+local function get_lag(c)
+  return t.ok(c:query("kv", "subscriptions", {}))[1].lag
 end
+
+for _, case in ipairs {
+  { "a loop", LOOP },
+  { "a loop with pcall", PCALL_LOOP },
+  { "a map", "return mk.task.map(changes, 8, handle)" },
+  { "a wide map", "return mk.task.map(changes, 100, handle)" },
+  { "a loop under a lock", LOCKED:format("nil", LOOP) },
+  { "a loop with pcall under a long lock", LOCKED:format(3600000, PCALL_LOOP) },
+} do
+  t.it(case[1] .. " defers a command for each change of a long backlog", function()
+    local c <close> = start_with_backlog(case[2], 100, 3)
+    c:run_for(30000)
+    local worked, cleaned = count_by_key(c:programs "work"), count_by_key(c:programs "clean")
+    for i = 1, 100 do
+      for j = 1, 3 do
+        local key = ("in/%d/%d"):format(i, j)
+        t.ge(cleaned[key] or 0, t.ok(worked[key], key .. " was not handled"))
+      end
+    end
+    t.le(#c:programs "work", 300 + 2 * 63) -- Later batches are small enough.
+    t.eq({ get_lag(c), list_records(c), t.ok(c:leader():status()).problems }, { 0, {}, {} })
+  end)
+end
+
+-- A handler may recognize a repeated transaction by its index, and would skip its later parts.
+t.it("a transaction with too many commands fails instead of being divided", function()
+  local c <close> = start_with_backlog("note(#changes) " .. LOOP, 1, 70)
+  c:run_for(5000)
+  for _, size in ipairs(source_app.list_notes(c)) do
+    t.eq(size, 70)
+  end
+  t.eq(get_lag(c), 70)
+  t.match(source_app.find_problem(c, "script_error").cause, "more than 63 commands")
+end)
+
+t.it("a refused command does not lengthen the wait of the next leader", function()
+  local body = "mk.task.map(changes, 100, function(change) pcall(handle, change) end)"
+  local c <close> = start_with_backlog(body .. " mk.task.sleep(5000)", 1, 100)
+  c:run_for(2000)
+  t.eq(#list_records(c), 63)
+end)

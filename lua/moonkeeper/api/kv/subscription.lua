@@ -8,12 +8,15 @@
 -- which counts as a success (util/conflicts.lua). However, the handler may have returned at that
 -- error and skipped the rest of the batch. The batch is therefore *split*: it is delivered again
 -- one transaction at a time, and a transaction with the same result is delivered one change at a
--- time. A batch is also split if its call has too many cleanup commands.
+-- time.
 --
 -- After a lost update, the handler's own writes may defeat each other in every attempt. The batch
 -- is therefore *serialized*: it is delivered again one transaction at a time, and mk.task.map makes
 -- one call at a time. Transactions stay whole, because a handler may recognize them by their index.
 -- A further lost update, or that of a single change, is a failure.
+--
+-- A call that has too many cleanup commands is canceled, and its batch is delivered again one
+-- transaction at a time. For a single transaction, that is a failure too.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local cleanup_group = require "moonkeeper.api.lease.cleanup_group"
@@ -220,6 +223,7 @@ function Consumer:call_handler(items, is_partial)
   if is_partial then
     changes[1].last = false
   end
+  self.cleanups.divisible_call = not is_one_transaction(items) and core.current() or nil
   self.detector:begin_call()
   for _, item in ipairs(items) do
     if item.key then -- A gap has none.
@@ -260,13 +264,13 @@ end
 -- transaction continues.
 function Consumer:supervise_call(items, is_partial)
   self.cleanups:finish() -- A split batch has several calls before its acknowledgment.
+  self.cleanups.has_overflowed = false
   self.has_raised_lost_update = false
   local where = "subscription " .. self.name
   local ok, result, text = supervise(where, self.call_handler, self, items, is_partial)
-  if #items > 1 and self.cleanups:has_overflowed() then
-    if not is_one_transaction(items) then -- Otherwise, each full batch would repeat its work.
-      self.settings.batch = math.min(self.settings.batch, #items) // 2
-    end
+  if self.cleanups.has_overflowed then
+    -- Otherwise, each full batch would repeat its work.
+    self.settings.batch = math.min(self.settings.batch, #items) // 2
     return true, SPLIT
   end
   if self.has_raised_lost_update and not self.is_serial then

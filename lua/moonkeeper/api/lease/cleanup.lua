@@ -296,6 +296,14 @@ local function bind_to_separate_proofs(enclosing_holds)
   end
 end
 
+-- Returns an error message if work that has `count` commands cannot have another one.
+function cleanup.find_count_error(count)
+  if count >= core.CLEANUPS_MAX then
+    local text = "work cannot have more than %d commands. Let one command undo several changes"
+    return text:format(core.CLEANUPS_MAX)
+  end
+end
+
 -- Adds a command and starts its supervisor. Must be called atomically, and followed by
 -- wait_until_armed().
 function cleanup.add(lease, command)
@@ -338,11 +346,11 @@ local function find_too_short(lease, cleanup_ms)
   return nil
 end
 
--- Adds a command if the TTLs have room for it. Otherwise, returns an error message.
+-- Adds a command if the lease and the TTLs have room for it. Otherwise, returns an error message.
 local function add_if_time_allows(lease, command)
   command.timeout_ms = get_timeout_ms(lease, command)
   local cleanup_ms = lease.cleanup_ms + command.timeout_ms
-  local err = budget.find_error(lease, cleanup_ms)
+  local err = cleanup.find_count_error(#lease.cleanups) or budget.find_error(lease, cleanup_ms)
   if err then
     return err
   end
@@ -427,6 +435,9 @@ function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(add_if_time_allows, lease, command)
   if err then
+    if lease.cleanups[1] then
+      cleanup_group.cancel_divisible_call()
+    end
     error("cannot defer the command: " .. err, level + 1)
   end
   if lease.has_default_ttl then

@@ -6,6 +6,8 @@ local core = require "moonkeeper.core"
 ---@class cleanup_group.Group
 ---@field pending mk.TaskEvent[] `cleaned` of each lease that has commands.
 ---@field tenure lease.LeaderTenure? Has the commands that were deferred without a lease.
+---@field divisible_call mk.Task? The current call, if it can be repeated with less to do.
+---@field has_overflowed boolean? True if that call was canceled for having too many commands.
 local Group = {}
 Group.__index = Group
 
@@ -27,6 +29,18 @@ function cleanup_group.find()
   return next(groups) and core.lookup_inherited(groups)
 end
 
+--- Cancels the call of the current task if it is divisible, and otherwise returns. To be called
+--- when earlier commands leave no room for another. Unlike an error, the cancellation is not
+--- reported, and the function cannot ignore it and skip a part of its work.
+function cleanup_group.cancel_divisible_call()
+  local group = cleanup_group.find()
+  if group and group.divisible_call then
+    group.has_overflowed = true
+    group.divisible_call:cancel "the call has too many cleanup commands"
+    core.check()
+  end
+end
+
 --- Makes finish() wait for the commands of a lease.
 ---@param cleaned mk.TaskEvent
 function Group:add(cleaned)
@@ -37,12 +51,6 @@ function Group:add(cleaned)
     end
   end
   self.pending = pending
-end
-
---- Returns true if a command without a lease has been refused because there were too many.
----@return boolean
-function Group:has_overflowed()
-  return self.tenure ~= nil and #self.tenure.cleanups > core.CLEANUPS_MAX
 end
 
 --- Returns once the commands have succeeded or have run out of time. The function must have ended.

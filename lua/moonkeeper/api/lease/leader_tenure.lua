@@ -28,6 +28,7 @@ local tenures = {} -- tenures that have a cleaner, by lead.key
 ---@field description string Name in messages.
 ---@field leader_token integer Fencing token of the leadership.
 ---@field reserved_ms integer Sum of the timeouts of the commands, including those being registered.
+---@field reserved_count integer Number of the commands, including those being registered.
 ---@field record_leases integer[] IDs of the leases of their records.
 ---@field cleaner mk.Task Task that waits for the end of the work and then runs the commands.
 ---@field scope integer Process scope of the work.
@@ -101,10 +102,14 @@ local function clean(tenure, key)
   tenure.released:set()
 end
 
--- Adds the time for a command to the current tenure, and returns the tenure and its new limit. The
--- first command creates the tenure and its cleaner.
+-- Adds the time for a command to the current tenure, and returns an error message, or nil, the
+-- tenure and its new limit. The first command creates the tenure and its cleaner.
 local function reserve(lead, proof, command)
   local tenure = tenures[lead.key]
+  local err = tenure and cleanup.find_count_error(tenure.reserved_count)
+  if err then
+    return err
+  end
   if not tenure then
     local _, name = core.current_lead()
     tenure = setmetatable({
@@ -113,6 +118,7 @@ local function reserve(lead, proof, command)
       cleanups = {},
       cleanup_ms = 0,
       reserved_ms = 0,
+      reserved_count = 0,
       record_leases = {},
       due = task.event(),
       released = task.event(),
@@ -125,19 +131,34 @@ local function reserve(lead, proof, command)
       group.tenure = tenure
     end
   end
+  tenure.reserved_count = tenure.reserved_count + 1
   tenure.reserved_ms = tenure.reserved_ms + command.timeout_ms
   -- The call also tells the node how long to wait for the cleaner.
   tenure.scope, tenure.leader_token = core.set_cleaner(tenure.cleaner, tenure:limit_ms())
-  return tenure, tenure:limit_ms()
+  return nil, tenure, tenure:limit_ms()
+end
+
+-- The time stays reserved, because the record may have been written.
+local function unreserve(tenure)
+  tenure.reserved_count = tenure.reserved_count - 1
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error on failure.
 function leader_tenure.register(lead, command)
   command.timeout_ms = command.timeout_ms or budget.TIMEOUT_MAX_MS
   local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
-  local tenure, limit_ms = core.call_atomic(reserve, lead, proof, command)
+  local err, tenure, limit_ms = core.call_atomic(reserve, lead, proof, command)
+  if err then
+    cleanup_group.cancel_divisible_call()
+    error("cannot defer the command: " .. err, 3) -- 3 is the caller of mk.exec.defer.
+  end
   -- The record comes first, because no command may run that the next leader does not know of.
-  cleanup_records.add(lead, tenure.proof.hash, limit_ms, tenure.record_leases)
+  local is_recorded, failure =
+    pcall(cleanup_records.add, lead, tenure.proof.hash, limit_ms, tenure.record_leases)
+  if not is_recorded then
+    core.call_atomic(unreserve, tenure)
+    error(failure, 0)
+  end
   core.call_atomic(cleanup.add, tenure, command)
   cleanup.wait_until_armed(command)
 end
