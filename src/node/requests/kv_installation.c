@@ -157,9 +157,7 @@ enum err proposals_check_kv_command(const struct node *n, const struct machine_r
     }
     if (bytes_is(q->name, "add") ||
         (bytes_is(q->name, "txn") && has_add(q->args, NESTED_LEVELS_MAX))) {
-        return err_format(errmsg, ERR_VERSION,
-                          "cannot add to a key until all nodes are upgraded; moonkeeper status "
-                          "shows their releases");
+        return err_format(errmsg, ERR_VERSION, "cannot add to a key until all nodes are upgraded");
     }
     return ERR_OK;
 }
