@@ -206,6 +206,21 @@ static const char *find_socket(void)
     return path;
 }
 
+/* Returns the endpoint for a user without a token who has found no local node. A user who names
+ * their own data directory means its node, and the default endpoint may belong to another cluster. */
+static const char *choose_fallback(void)
+{
+    static char path[ADDRESS_TEXT_MAX];
+    const char *data_dir = cli_getenv("data-dir");
+    struct address address;
+    if (data_dir == NULL || access(data_dir, W_OK) != 0 ||
+        daemon_local_address(data_dir, &address, NULL) != ERR_OK) {
+        return CLIENT_DEFAULT_ENDPOINT;
+    }
+    address_text(&address, path);
+    return path;
+}
+
 const char *credentials_endpoints(const struct cli *cli)
 {
     if (cli->endpoints != NULL) {
@@ -214,7 +229,7 @@ const char *credentials_endpoints(const struct cli *cli)
     if (cli->token != NULL) {
         return *token.nodes != 0 ? token.nodes : CLIENT_DEFAULT_ENDPOINT;
     }
-    return *find_socket() != 0 ? find_socket() : CLIENT_DEFAULT_ENDPOINT;
+    return *find_socket() != 0 ? find_socket() : choose_fallback();
 }
 
 /* ---- members known to the local node --------------------------------------------------------- */
@@ -317,7 +332,7 @@ bool credentials_is_local(const struct cli *cli)
 
 const char *credentials_hint(const struct cli *cli)
 {
-    if (cli->endpoints != NULL || credentials_is_local(cli)) {
+    if (cli->endpoints != NULL || (cli->token == NULL && *find_socket() != 0)) {
         return NULL;
     }
     if (cli->token != NULL) {
@@ -327,6 +342,9 @@ const char *credentials_hint(const struct cli *cli)
     if (was_local_node_removed()) {
         return "The local node was removed from the cluster. To rejoin, use an empty data "
                "directory and a new invitation (moonkeeper invite)";
+    }
+    if (credentials_is_local(cli)) {
+        return "No node runs in MOONKEEPER_DATA_DIR. Start it, or unset the variable";
     }
     if (geteuid() != 0 && access(PATHS_DATA, F_OK) == 0) {
         return "Use sudo. Users other than root and the node's own user need a token "

@@ -19,7 +19,8 @@ bool credentials_trusts_token_keys(const struct cli *cli);
  * an endpoint list that credentials_endpoints() took from the token. */
 void credentials_reload_token(void);
 /* Returns the endpoints to use. In order of preference, these are --endpoints, the nodes listed in
- * the token, the local socket, or the default for `moonkeeper dev`. */
+ * the token, the local socket, or the default for `moonkeeper dev`. A writable MOONKEEPER_DATA_DIR
+ * selects its socket even if no node listens there. */
 const char *credentials_endpoints(const struct cli *cli);
 /* Makes the next credentials_endpoints() look for the local socket, unless it has been found. */
 void credentials_search_again(void);

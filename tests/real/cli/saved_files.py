@@ -165,6 +165,16 @@ class WithoutCluster(Files):
                 self.refuse("data_dir", "start", "--check", "-c", other)
         self.assertEqual(sorted(os.listdir()), ["node.lua", "other.lua"])
 
+    def test_data_directory_without_a_node_does_not_lead_to_another_cluster(self):
+        os.mkdir("data")
+        for command in ("kv", "set", "a", "1"), ("status",), ("apps", "list"), ("members",):
+            with self.subTest(command):
+                done = moonkeeper(*command, env={"MOONKEEPER_DATA_DIR": "data"})
+                self.assertNotEqual(done.returncode, 0)
+                self.assertIn(os.path.realpath("data"), done.stderr)
+                self.assertIn("No node runs in MOONKEEPER_DATA_DIR", done.stderr)
+                self.assertNotIn("127.0.0.1", done.stderr)
+
     def test_variable_with_a_carriage_return_is_refused(self):
         variable = {"MOONKEEPER_JOIN_TOKEN_FILE": "token\r"}
         self.refuse("JOIN_TOKEN_FILE.*carriage return", *self.check_node(""), env=variable)
