@@ -103,8 +103,15 @@ for _, fault in ipairs { "reload", "restart" } do
     local first = c:run_until(function()
       return c:programs("work")[1]
     end, 5000, "the work")
-    c[fault](c, first.node)
+    if fault == "reload" then
+      c:reload(first.node, { force = true })
+    else
+      c:stop(first.node)
+      c:restart(first.node)
+    end
     c:run_for(40000)
+    local tokens = source_app.list_notes(c)
+    t.gt(tokens[#tokens], tokens[1])
     check_order(c, #c:programs "work")
     t.eq(#c:programs "clean", #c:programs "work")
     t.eq(list_records(c), {})
@@ -174,6 +181,16 @@ for _, case in ipairs {
     t.eq({ get_lag(c), list_records(c), t.ok(c:leader():status()).problems }, { 0, {}, {} })
   end)
 end
+
+t.it("a batch is divided if its commands leave no time for that of an inner lock", function()
+  local loop = [[for _, change in ipairs(changes) do
+    mk.exec.defer { "clean" }
+    assert(mk.lock.with("b", {}, function() return handle(change) end))
+  end]]
+  local c <close> = start_with_backlog(LOCKED:format("nil", loop), 70, 1)
+  c:run_for(30000)
+  t.eq({ get_lag(c), t.ok(c:leader():status()).problems }, { 0, {} })
+end)
 
 -- A handler may recognize a repeated transaction by its index, and would skip its later parts.
 t.it("a transaction with too many commands fails instead of being divided", function()

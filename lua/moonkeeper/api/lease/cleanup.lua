@@ -435,9 +435,7 @@ function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(add_if_time_allows, lease, command)
   if err then
-    if lease.cleanups[1] then
-      cleanup_group.cancel_divisible_call()
-    end
+    cleanup_group.cancel_divisible_call()
     error("cannot defer the command: " .. err, level + 1)
   end
   if lease.has_default_ttl then

@@ -30,8 +30,8 @@ function cleanup_group.find()
 end
 
 --- Cancels the call of the current task if it is divisible, and otherwise returns. To be called
---- when earlier commands leave no room for another. Unlike an error, the cancellation is not
---- reported, and the function cannot ignore it and skip a part of its work.
+--- when a command does not fit. Unlike an error, the cancellation is not reported, and the function
+--- cannot ignore it and skip a part of its work.
 function cleanup_group.cancel_divisible_call()
   local group = cleanup_group.find()
   if group and group.divisible_call then
