@@ -209,3 +209,48 @@ t.it("a refused command does not lengthen the wait of the next leader", function
   c:run_for(2000)
   t.eq(#list_records(c), 63)
 end)
+
+t.it("one command for the whole call lets a large transaction through", function()
+  local body = [[
+    mk.exec.defer { "clean" }
+    for _, change in ipairs(changes) do mk.exec.run({ "work", change.key }, { check = true }) end]]
+  local c <close> = start_with_backlog(body, 1, 128)
+  c:run_for(5000)
+  t.eq({ get_lag(c), #c:programs "work", #c:programs "clean" }, { 0, 128, 1 })
+end)
+
+t.it("a divided batch does not fail the trial of a deployment", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("work", { run_ms = 1 })
+  c:program("clean", { run_ms = 1 })
+  c:start()
+  c:wait_leader()
+  t.ok(c:propose("kv", "subscribe", { name = "s", prefix = "in/" }))
+  t.ok(c:propose("kv", "set", { key = "go", value = true }))
+  for i = 1, 70 do
+    t.ok(c:propose("kv", "set", { key = "in/" .. i, value = i }))
+  end
+  local opts = { config = { source = PER_CHANGE:format(LOOP) }, trial_ms = 10000 }
+  t.ok(c:deploy("app", "tests/scenarios/scripts/source.lua", opts))
+  t.eq({ get_lag(c), #c:programs "work" }, { 0, 63 + 70 })
+end)
+
+t.it("commands that full disks have refused do not count toward the limit", function()
+  local source = [[mk.while_leader("w", function()
+    mk.task.sleep(10000)
+    for _ = 1, 70 do assert(not pcall(mk.exec.defer, { "clean" })) end
+    note "refused"
+    repeat mk.task.sleep(500) until pcall(mk.exec.defer, { "clean" })
+    note "deferred"
+  end)]]
+  local c <close> = source_app.start(source, { clean = { run_ms = 1 } })
+  c:disk(1, "full")
+  c:run_until(function()
+    c:propose("kv", "set", { key = "filler", value = ("x"):rep(30000) }, { timeout_ms = 100 })
+    return t.ok(c:node(1):status()).disk.full
+  end, 9000, "the full disk")
+  c:run_for(20000)
+  c:disk(1, "ok")
+  c:run_for(20000)
+  t.eq(source_app.list_notes(c), { "refused", "deferred" })
+end)
