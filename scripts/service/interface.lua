@@ -16,8 +16,10 @@ local interface = {}
 
 local links_up -- by interface, when it was seen to be up; nil unless changes are being monitored
 
-local function run_ip(argv, user)
-  return run("`" .. table.concat(argv, " ") .. "`", argv, { timeout_ms = TIMEOUT_MS, user = user })
+-- A command that `has_lifetime` is not repeated after a pause, because the lifetime is out of date.
+local function run_ip(argv, user, has_lifetime)
+  local opts = { timeout_ms = TIMEOUT_MS, user = user, is_repeatable = not has_lifetime }
+  return run("`" .. table.concat(argv, " ") .. "`", argv, opts)
 end
 
 -- Returns the command that removes the address. Unlike `ip address delete`, it succeeds if the
@@ -52,9 +54,9 @@ local function build_assignment(vip, seconds)
   return table.move(options, 1, #options, #argv + 1, argv)
 end
 
--- Adds the address or resets its lifetime, which may be "forever".
+-- Adds the address or resets its lifetime, which may be "forever". Returns as service.command does.
 function interface.assign(vip, seconds)
-  return run_ip(build_assignment(vip, seconds), vip.user)
+  return run_ip(build_assignment(vip, seconds), vip.user, seconds ~= "forever")
 end
 
 -- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so

@@ -21,6 +21,7 @@ local GAIN_MIN_MS = 750
 local ANNOUNCE_MIN_MS = 1000
 local ANNOUNCE_MAX_MS = 60000
 local NONEXCLUSIVE_ANNOUNCE_MAX_MS = 8000 -- A second holder can disappear without notice.
+local IS_REPEATED <const> = true
 
 ---@class service.Timer The watchdog timer of the lease unit, which is the lifetime of the units.
 ---@field pid string Main process of the lease unit.
@@ -60,7 +61,7 @@ local function keep_alive(extend, group, held, extended)
       extended:set()
     end
     if not group.is_exclusive then
-      nonexclusive.wait(first_vip, held)
+      nonexclusive.wait(held)
     elseif delay_ms > 0 then
       mk.unstable.lease.wait_renewal(held.lease, math.max(0, final_ms - mk.time.now_ms()))
     else -- That was the final call, so only a renewal is a reason for another.
@@ -92,26 +93,51 @@ local function announce(group, vip)
   end
 end
 
--- Adds an address or renews its lifetime, and starts to announce it if it is new. If `coprocesses`
--- is nil or has failed, runs the ordinary command, and gives up if that fails.
-local function extend_address(group, held, vip, coprocesses)
-  local now_ms = mk.time.now_ms()
+-- Returns the lifetime in seconds that an address may get now.
+local function choose_lifetime_s(group, held)
   local lifetime_ms = group.is_exclusive and lifetimes.usable_ms(held)
     or nonexclusive.lifetime_ms(group)
-  local seconds = lifetime_ms // 1000
-  if seconds <= 0 then
-    return
+  return lifetime_ms // 1000
+end
+
+-- Adds an address or renews its lifetime with the ordinary command, and gives up if that fails.
+-- Returns the end of the lifetime, or nil if too little of the lease is left.
+local function assign_by_command(group, held, vip, is_repeated)
+  local is_restoring = (is_repeated or vip.expires_ms > 0) and mk.time.now_ms() >= vip.expires_ms
+  -- A node that was paused gets a chance to learn of its successor before it restores the address.
+  if is_restoring and not group.is_exclusive then
+    nonexclusive.wait(held)
   end
-  if not coprocesses then
-    local assigned, reason, has_timed_out = interface.assign(vip, seconds)
-    -- A stall of the host can cause a timeout, which does no harm while the address lasts.
-    if has_timed_out and mk.time.now_ms() < vip.expires_ms then
-      return extend_address(group, held, vip)
-    end
-    tenure.check_step(group, assigned, reason)
-  elseif not coprocesses.assign(vip, seconds) then
-    -- The attempt has taken time, so the lifetime is computed again for the ordinary command.
-    return extend_address(group, held, vip)
+  local now_ms = mk.time.now_ms()
+  local seconds = choose_lifetime_s(group, held)
+  if seconds <= 0 then
+    return nil
+  end
+  local assigned, reason, timeout = interface.assign(vip, seconds)
+  -- A command that hangs does no harm while the address lasts.
+  if timeout == "paused" or (timeout == "hung" and mk.time.now_ms() < vip.expires_ms) then
+    return assign_by_command(group, held, vip, IS_REPEATED)
+  end
+  tenure.check_step(group, assigned, reason)
+  return now_ms + 1000 * seconds
+end
+
+-- Renews the lifetime of an address that has not expired. Returns its new end, or nil.
+local function assign_by_coprocess(group, held, vip, coprocesses)
+  local now_ms = mk.time.now_ms()
+  local seconds = choose_lifetime_s(group, held)
+  if now_ms < vip.expires_ms and seconds > 0 and coprocesses.assign(vip, seconds) then
+    return now_ms + 1000 * seconds
+  end
+end
+
+-- Adds an address or renews its lifetime, and starts to announce it if it is new. `coprocesses` is
+-- optional.
+local function extend_address(group, held, vip, coprocesses)
+  local expires_ms = coprocesses and assign_by_coprocess(group, held, vip, coprocesses)
+    or assign_by_command(group, held, vip)
+  if not expires_ms then
+    return
   end
   -- The address was just added, or restored after it expired.
   if mk.time.now_ms() >= vip.expires_ms then
@@ -124,7 +150,7 @@ local function extend_address(group, held, vip, coprocesses)
       { address = vip.cidr, interface = vip.interface }
     )
   end
-  vip.expires_ms = now_ms + 1000 * seconds
+  vip.expires_ms = expires_ms
 end
 
 local function extend_addresses(group, held, coprocesses)

@@ -34,13 +34,9 @@ function nonexclusive.lifetime_ms(group)
   return LIFETIME_MS + (group.stall_tolerance_ms or 0) // 1000 * 1000
 end
 
---- Waits until the lifetime should be renewed.
-function nonexclusive.wait(vip, held)
+--- Waits for the next renewal of the lease, or until the lifetime should be renewed without one.
+function nonexclusive.wait(held)
   mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS)
-  -- A node that was paused gets a chance to learn of its successor before it restores the address.
-  if mk.time.now_ms() >= vip.expires_ms then
-    mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS)
-  end
 end
 
 local function remove(vip)

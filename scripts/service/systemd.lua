@@ -82,7 +82,8 @@ local systemd = {
 }
 
 local function run_quick(label, argv, env)
-  return run(label, argv, { user = USER, env = env, timeout_ms = QUICK_TIMEOUT_MS })
+  local opts = { user = USER, env = env, timeout_ms = QUICK_TIMEOUT_MS, is_repeatable = true }
+  return run(label, argv, opts)
 end
 
 local function is_supported_name(unit)
@@ -208,8 +209,8 @@ end
 --- This costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
-  local output, _, has_timed_out = run_quick("`systemctl is-active`", argv)
-  if has_timed_out then
+  local output, _, timeout = run_quick("`systemctl is-active`", argv)
+  if timeout then
     return nil
   end
   return output == ("active\n"):rep(#group.units + 1)
