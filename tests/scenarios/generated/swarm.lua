@@ -231,6 +231,16 @@ local function try_delivery(client)
   oracle.check_delivery(c, written, subject.delivers)
 end
 
+-- Returns a true value for an error that a script brings about itself: it plants one, waits too
+-- briefly for its work, or checks a program that fails.
+local function is_own_error(message)
+  if message:find "planted" then
+    return true
+  end
+  return not subject.is_steady
+    and (message:find "^n%d: .*timed out" or message:find "^n%d: .*exited with code 1")
+end
+
 t.it("the guarantees hold for a generated script", function()
   subject = pick(GENERATORS)(math.random(3) == 1)
   tolerance_ms = (subject.is_steady or math.random(3) == 1) and DEFAULT_TOLERANCE_MS
@@ -252,7 +262,7 @@ t.it("the guarantees hold for a generated script", function()
     if is_deployed then
       local is_accepted, err = deploy(app, { trial_ms = 0 })
       if not is_accepted then
-        t.match(err.message, "planted") -- An early error rightly fails the deployment.
+        t.ok(is_own_error(err.message), err.message) -- An early one rightly fails the deployment.
         return oracle.check_exclusion(c)
       end
     else
