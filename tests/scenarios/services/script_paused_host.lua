@@ -91,7 +91,7 @@ for _, case in ipairs {
     t.le(10, number)
   end, { seeds = 1, timeout_ms = 900000 })
 
-  t.it(case.name .. " moves if `ip` never assigns it [slow]", function()
+  t.it(case.name .. " moves if `ip` never assigns it", function()
     local c <close> = t.cluster(case.settings)
     local net = Network.attach(c)
     Systemd.attach(c, net)
